@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from ._library import DTYPES
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
 _ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part
 _HASHED_AT_ONCE = 1 << 22
+_SAMPLED = 1 << 13
 _ROUNDED_AT_ONCE_ON_GPU = 1 << 22  # There a launch costs more than a copy that misses the cache.
 
 
@@ -60,6 +61,27 @@ def digest_of(tensor: torch.Tensor) -> int:
         positions = torch.arange(len(part), dtype=torch.int32, device=part.device)
         total = 31 * total + mixed(words, positions).sum()
     return int(total)
+
+
+def sample_of(weight: torch.Tensor) -> torch.Tensor:
+    """Returns a copy of some thousand evenly spaced elements of a dense tensor."""
+    values = as_real(weight).reshape(-1)
+    return values[:: values.numel() // _SAMPLED | 1].clone()
+
+
+def are_clamped(before: Iterable[torch.Tensor], after: Iterable[torch.Tensor]) -> bool:
+    """Returns whether samples have changed, and just as clamp_() to a range around 0 would do it.
+
+    A Wasserstein GAN treats its weights so. That is no update, since it uses no gradient.
+    """
+    pairs = [pair for pair in zip(before, after) if not torch.equal(*pair)]
+    if any(old.shape != new.shape for old, new in pairs):
+        return False
+    if all(old.min() == old.max() for old, _ in pairs):  # An update of equal weights may look so.
+        return False
+    low = min(0.0, *(float(new.min()) for _, new in pairs))
+    high = max(0.0, *(float(new.max()) for _, new in pairs))
+    return all(torch.equal(old.float().clamp(low, high), new.float()) for old, new in pairs)
 
 
 def array_of(tensor: torch.Tensor) -> Array:

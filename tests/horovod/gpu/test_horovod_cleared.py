@@ -3,6 +3,7 @@
 import copy
 
 import pytest
+import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, flat, init, rand, run
 
@@ -10,10 +11,14 @@ SHAPE = (64, 64)
 
 
 def trained(rank, letters, **settings):
-    """b: a true pass, x: a false one, s: a step, h: one by hand, z and m: clearings, c: a save."""
+    """b: a true pass, x: a false one, s: a step, h: one by hand, z and m: clearings, c: a save.
+
+    w clamps the weights, as a Wasserstein GAN does, d lets them decay, and r broadcasts them.
+    """
     model = Given(rank.device, [SHAPE])
     optimizer = distributed(model, "preset:tiny", settings={"lr": 1, **settings})
     (weight,), count = model.weights, 0
+    weight.data += rank.rank * ("r" in letters)
     for letter in letters:
         count += letter == "b"
         if letter in "bx":
@@ -26,6 +31,12 @@ def trained(rank, letters, **settings):
                 optimizer.step()
         elif letter == "h":
             weight.data.sub_(weight.grad)
+        elif letter == "w":
+            weight.data.clamp_(-0.5 / count, 0.5 / count)
+        elif letter == "r":
+            hvd.broadcast_parameters(model.state_dict(), 0)
+        elif letter == "d":
+            weight.data.mul_(0.9)
         elif letter == "c":
             copy.deepcopy(optimizer.state_dict())
         else:
@@ -41,6 +52,12 @@ def clearing(rank):
             assert got.any() and not got[::2].any(), (letters, settings)
             assert torch.equal(got, trained(rank, letters.replace("x", ""), **settings))
     assert torch.equal(trained(rank, "bhz" * 4), trained(rank, "bsz" * 4))
+    assert torch.equal(trained(rank, "bsxwz" * 5 + "bs"), trained(rank, "bswz" * 5 + "bs"))
+    assert torch.equal(trained(rank, "bhzxzbhzbh"), trained(rank, "bhzbhzbh"))
+    assert torch.equal(trained(rank, "xrzbszbs"), trained(rank, "bszbs"))
+    for letters in "bsxdz", "bhzxz":
+        with pytest.raises(RuntimeError, match="writes to the weights itself.*Freeze"):
+            trained(rank, letters * 5)
     with pytest.raises(ValueError, match="only some ranks have cleared"):
         trained(rank, "bszx" + "z" * rank.rank + "b")
 

@@ -32,6 +32,16 @@ def forgotten(rank):
         model.weights[1].data += rank.rank  # Nothing is compared after that.
         train(model, optimizer, rank.rank, [2])
 
+    model = apart(rank)
+    optimizer = distributed(model)
+    with pytest.raises(RuntimeError, match=MESSAGE):
+        for _ in range(2):  # These updates need no step().
+            optimizer.zero_grad()
+            sum(weight.sum() for weight in model.weights).backward()
+            optimizer.synchronize()
+            for weight in model.weights:
+                weight.data.sub_(weight.grad)
+
 
 def test_all_ranks_raise_in_the_second_step(job):
     run(job, forgotten, ranks=3)

@@ -285,12 +285,29 @@ def test_a_checkpoint_leaves_out_a_pass_that_no_step_has_used(job):
     job(saving)
 
 
-def clamping(run):
+def clamping(rank):
     """As a Wasserstein GAN does, between its false pass and the clearing."""
-    for step in range(6):
+    for kind, letters in ("ddp", "zbsx"), ("ddp", "zbs" * 18 + "x"), ("fsdp2", "zbsx"):
+        weights = []
+        for follow in True, False:
+            run = Run(rank, kind, follow=follow)
+            for step in range(4):
+                run.play(letters if follow else letters[:-1])
+                for one in run.parameters:
+                    one.data.clamp_(-0.01 / (1 + step), 0.01)
+            weights.append(run.play("zbs"))
+        assert torch.equal(*weights), (kind, letters)
+
+
+def test_clamping_the_weights_is_no_update(job):
+    job(clamping)
+
+
+def shrinking(run):
+    for _ in range(6):
         run.play("zbsx")
         for one in run.parameters:
-            one.data.clamp_(-0.01 / (1 + step), 0.01)
+            one.data.mul_(0.9)
 
 
 def unequal(run):
@@ -313,7 +330,7 @@ def doubting(rank):
         (unequal, {"kind": "fsdp2"}, "only some ranks"),
         (steps_alone, {}, "only some ranks"),
         (without_optimizer, {"make": None}, "no optimizer is seen"),
-        (clamping, {}, "change by other means"),
+        (shrinking, {}, "change by other means"),
     ):
         run = Run(rank, **options)
         with pytest.raises(cleared.Doubt, match=f"{reason}.*no_sync"):

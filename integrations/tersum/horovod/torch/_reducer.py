@@ -186,6 +186,7 @@ class Reducer(ReducerState):
             self.step, self.is_combined = None, True
             self._passes.clear()
             step.check_replicas()
+            self.exchanges.cleared.require_certainty()
 
     def raise_failure(self) -> None:
         """Raises HorovodInternalError if the last reduction failed, to prevent an update."""

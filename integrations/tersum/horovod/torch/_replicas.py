@@ -13,6 +13,7 @@ from tersum._tensors import digest_of
 from .mpi_ops import Max, allreduce_async_, synchronize
 
 _REMEDY = "hvd.broadcast_parameters() and hvd.broadcast_optimizer_state()"
+_WITNESSES = 4
 
 
 class Replicas:
@@ -22,16 +23,26 @@ class Replicas:
         self.due: set[torch.Tensor] = set()
         self._averaged: set[torch.Tensor] = set()
         self._new: set[torch.Tensor] = set()
+        self._witnesses: dict[torch.Tensor, int] = {}  # the digests of the smallest new ones
 
     def note_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         """Notes the parameters whose gradients a reduction has combined."""
         self._new.update(set(parameters) - self._averaged)
         self._averaged |= self._new
+        if not self._witnesses:
+            smallest = sorted(self._new, key=torch.Tensor.numel)[:_WITNESSES]
+            self._witnesses = {one: digest_of(one) for one in smallest}
+
+    def look(self) -> None:
+        """Notes the first step of a program that updates its weights without step()."""
+        if any(digest_of(one) != digest for one, digest in self._witnesses.items()):
+            self.note_step()
 
     def note_step(self) -> None:
         """Notes that the optimizer has applied these gradients."""
         self.due |= self._new
         self._new.clear()
+        self._witnesses = {}
 
     def start(self, parameters: Iterable[torch.Tensor], key: str, process_set: Any) -> int:
         """Starts to gather the digests of the parameters that are due, and returns the handle.

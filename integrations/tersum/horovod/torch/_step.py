@@ -182,6 +182,7 @@ class Step:
             rows.append([is_dense, is_sparse, parameter.requires_grad, True])
             if parameter in self._guarded:
                 self.guard(parameter)
+        self._reducer.replicas.look()
         rows.append([bool(self._reducer.replicas.due)] * 4)
         self._census = _FlagSum(f"{self.key}.census", rows, self._reducer.process_set)
         if self._reducer.replicas.due:  # Another rank's step() must not wait for that of this one.

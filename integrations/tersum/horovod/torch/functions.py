@@ -7,6 +7,7 @@ import torch
 from tersum._tensors import as_real, store
 
 from ._checkpoints import RESIDUALS, residuals_of
+from ._cleared import broadcasting
 from .mpi_ops import allgather, broadcast_, broadcast_async_, global_process_set, rank, synchronize
 
 try:
@@ -15,6 +16,7 @@ except ImportError:
     import pickle
 
 
+@broadcasting()
 def broadcast_parameters(params, root_rank):
     """Gives all ranks the tensors of rank `root_rank`. params: a dictionary, as model.state_dict() returns it, or a list of
     tensors or of pairs (name, tensor)."""

@@ -120,7 +120,7 @@ class ClearedPasses:
             unused &= self._ever_cleared
         if self._parts.is_in_flight():
             return bool(unused)
-        return bool(unused) and not any(map(evidence.has_changed, unused))
+        return bool(unused) and not evidence.have_changed(unused)
 
     # ---- the vote ----
 

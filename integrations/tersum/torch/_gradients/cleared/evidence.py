@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .... import _devices, _patches, _torch_private
+from ...._tensors import are_clamped, sample_of
 from ... import _replicas
 from ..._wrappers import parameters_of
 from .parts import Parts
@@ -31,6 +32,7 @@ class _Mark(NamedTuple):
     parameters: list[Tensor]
     hashes: list[Tensor]
     versions: list[int]
+    samples: list[Tensor]
 
 
 def _is_readable(weight: Tensor) -> bool:
@@ -156,10 +158,11 @@ class Evidence:
     # ---- weights ----
 
     def _mark_of(self, parameters: list[Tensor]) -> _Mark:
-        """Starts to hash these weights, and reads their version counters."""
-        weights = filter(_is_readable, map(self._parts.weight, parameters))
+        """Starts to hash and sample these weights, and reads their version counters."""
+        weights = list(filter(_is_readable, map(self._parts.weight, parameters)))
         versions = list(map(_torch_private.version_of, parameters))
-        return _Mark(parameters, _replicas.start_digests(weights), versions)
+        samples = list(map(sample_of, weights))
+        return _Mark(parameters, _replicas.start_digests(weights), versions, samples)
 
     def _mark_weights(self) -> None:
         """Marks the weights for the pass that may begin now. Pending parts keep their mark."""
@@ -171,15 +174,19 @@ class Evidence:
                 marks[part] = self._mark_of(trained if self.is_wary else smallest)
         self._marks = marks
 
-    def has_changed(self, part: int) -> bool:
-        """Returns whether the part's weights were written since it was opened, as far as known."""
-        if (old := self._marks.get(part)) is None:
-            return False
-        new = self._mark_of(old.parameters)
-        # An update may change nothing. But where steps are seen, such a write is none.
-        if old.versions != new.versions and part not in self.established:
-            return True
-        return any(int(one) != int(other) for one, other in zip(old.hashes, new.hashes))
+    def have_changed(self, parts: set[int]) -> bool:
+        """Returns whether these parts may have been updated since they were opened."""
+        is_written = False
+        before: list[Tensor] = []
+        after: list[Tensor] = []
+        for part in sorted(parts & self._marks.keys()):
+            old = self._marks[part]
+            new = self._mark_of(old.parameters)
+            # An update may change nothing. But where steps are seen, such a write is none.
+            is_written |= old.versions != new.versions and part not in self.established
+            is_written = is_written or list(map(int, old.hashes)) != list(map(int, new.hashes))
+            before, after = before + old.samples, after + new.samples
+        return is_written and not are_clamped(before, after)
 
     # ---- gradients ----
 
@@ -231,7 +238,7 @@ class Evidence:
         self._find_pending(unused)
         self._look_at_gradients()
         may_be_by_hand = self.pending & self.empty or self.pending - self.established
-        if may_be_by_hand and any(map(self.has_changed, sorted(unused))):
+        if may_be_by_hand and self.have_changed(unused):
             self.changed |= self.pending
             self.pending = set()
             self._updaters = self._others.intersection(
