@@ -215,10 +215,9 @@ def test_a_job_that_averages_by_itself_hears_of_it_in_its_first_steps(train, kin
 
 def test_an_optimizer_that_is_older_than_the_process_group_resumes(train):
     job = functools.partial(train, "ddp", emulate=SLOW)
-    whole = job(auto=LEAN)
-    assert job("--resume", auto=LEAN).hashes == whole.hashes
-    job(auto="preset:small")
-    assert "resumes without the residuals" in job("--resume", auto="preset:small").output
+    for preset in LEAN, "preset:small":
+        whole = job(auto=preset)
+        assert job("--resume", auto=preset).hashes == whole.hashes
 
 
 def test_all_calls_go_through_tersum_if_the_user_asks_for_that(train):

@@ -50,6 +50,7 @@ def test_any_process_group(job, device, world, members, backend, debug):
 def with_debug(rank, debug, world, *arguments):
     dist.set_debug_level(getattr(dist.DebugLevel, debug))
     dist.init_process_group(world)
+    dist.barrier()  # A rank that is no member would exit while the others still connect to it.
     on_group(rank, *arguments)
 
 
