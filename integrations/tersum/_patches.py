@@ -440,7 +440,7 @@ SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 
 # The launcher and the adapters use these under sync(). Programs may hold the public functions.
 PICKLED = [Patch("torch.serialization", name, _around) for name in ("_save", "_legacy_save")]
-SAFETENSORS = [Patch("safetensors.torch", f"_flatten{end}", _around) for end in ("", "_as_ptr")]
+SAFETENSORS = [Patch("safetensors.torch", one, _around) for one in ("_flatten", "_flatten_as_ptr")]
 
 pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.
 

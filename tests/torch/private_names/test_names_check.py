@@ -39,6 +39,7 @@ OF_OTHERS = {
     *("_should_accumulate", "_trainer"),  # Lightning
     *("_get_grad_norm", "_get_output_dir"),  # Transformers
     "_instances",  # tqdm
+    *("_flatten", "_flatten_as_ptr"),  # safetensors
 }
 OURS_IN_STRICT_FILES = {"_unit"}  # of ShardedUnit
 # PyTorch 2.16 has dropped this method of its NCCL backend, so has_met() must do without it.

@@ -38,6 +38,9 @@ def one_rank_lags(rank, shape):
         dist.group.WORLD.get_group_store(),
     )
     right = start(rank, shape, reshard_after_forward=False)
+    for one in model, right:  # In the first step the ranks tell each other what they have loaded.
+        train(one, sgd(one), range(1))
+        one.zero_grad()
     loss_of(right, 0).backward()
     if rank.rank == 0:
         before_backward_of(model.first, lambda: store.set("passed", "yes"))
