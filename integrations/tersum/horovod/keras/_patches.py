@@ -166,7 +166,8 @@ def _patch_files(package: Any, is_keras_3: bool) -> None:
     if not is_keras_3:
         model = _owner(package.Sequential, "_lookup_dependency")  # It does not ask Model.
         model._lookup_dependency = _trackable.finding_child(model._lookup_dependency)
-        older = "tf_keras.src.saving.legacy.saved_model"
+        sources = package.Model.__module__.partition(".engine.")[0]  # It varies with the release.
+        older = f"{sources}.saving.legacy.saved_model"
         _after(importlib.import_module(f"{older}.save"), "save", _trackable.saved_model_written)
         _after(importlib.import_module(f"{older}.load"), "load", _trackable.saved_model_read)
 
