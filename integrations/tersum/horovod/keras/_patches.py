@@ -150,11 +150,12 @@ def _patch_files(package: Any, is_keras_3: bool) -> None:
     """Adds Tersum's entries to each of Keras's formats. It takes private names of Keras."""
     _after(package.Model, "get_compile_config", _files.compile_config_made)
     _after(package.Model, "compile_from_config", _files.compile_config_used)
-    library = importlib.import_module(f"{package.__name__}.src.saving.saving_lib")
+    sources = package.Model.__module__.rsplit(".", 2)[0]  # such as keras.src, tf_keras.src or keras
+    library = importlib.import_module(f"{sources}.saving.saving_lib")
     _after(library, "_save_state", _files.state_saved)
     _after(library, "_load_state", _files.state_loaded)
     older = "legacy.saving.legacy_h5_format" if is_keras_3 else "saving.legacy.hdf5_format"
-    library = importlib.import_module(f"{package.__name__}.src.{older}")
+    library = importlib.import_module(f"{sources}.{older}")
     _after(library, "save_model_to_hdf5", _files.h5_saved)
     _after(library, "load_model_from_hdf5", _files.h5_loaded)
     if package.backend.backend() == "tensorflow":
@@ -166,7 +167,6 @@ def _patch_files(package: Any, is_keras_3: bool) -> None:
     if not is_keras_3:
         model = _owner(package.Sequential, "_lookup_dependency")  # It does not ask Model.
         model._lookup_dependency = _trackable.finding_child(model._lookup_dependency)
-        sources = package.Model.__module__.partition(".engine.")[0]  # It varies with the release.
         older = f"{sources}.saving.legacy.saved_model"
         _after(importlib.import_module(f"{older}.save"), "save", _trackable.saved_model_written)
         _after(importlib.import_module(f"{older}.load"), "load", _trackable.saved_model_read)
