@@ -7,6 +7,7 @@
 
 #include "src/base/config.hpp"
 #include "src/session/lasting_secret.hpp"
+#include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/control/text.hpp"
 
