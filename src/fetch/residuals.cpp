@@ -52,7 +52,7 @@ class Residuals::Source {
   std::shared_ptr<ExchangeState> last_;
 };
 
-Residuals::Residuals(std::shared_ptr<CurrentExchange> exchange)
+Residuals::Residuals(const std::shared_ptr<CurrentExchange>& exchange)
     : source_(std::make_shared<Source>(exchange)) {
   const Communicator communicator = exchange->now()->communicator();
   if (!exchange->has_state() || communicator.size() == 1) return;

@@ -23,7 +23,7 @@ struct States {
 class Residuals {
  public:
   /// Collective, blocks, unless the exchange has no state or only one rank.
-  explicit Residuals(std::shared_ptr<CurrentExchange> exchange);
+  explicit Residuals(const std::shared_ptr<CurrentExchange>& exchange);
   /// Never blocks. The states stay, without their exchange, until rank 0 has done this too.
   ~Residuals();
   Residuals(const Residuals&) = delete;
