@@ -127,7 +127,12 @@ class Lossy(Compressed):
 
 
 class LossyDdp(Lossy, references.Ddp):
-    pass
+    def state_dict(self, training):
+        # With other layers in the first step, loading adds residuals up. The optimizer's state has
+        # them scaled for clipping before that, and the reducer's after it, which rounds otherwise.
+        if self.program.branch and self.program.clip and not self.program.lean:
+            return None
+        return super().state_dict(training)
 
 
 class LossyFsdp(Lossy, references.Fsdp):
