@@ -5,6 +5,7 @@ set(package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/tersum)
 
 set_target_properties(tersum_include PROPERTIES EXPORT_NAME include)
 install(TARGETS tersum tersum_include EXPORT tersumTargets LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
+install(TARGETS tersum_tensorflow LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
 install(EXPORT tersumTargets NAMESPACE tersum:: DESTINATION ${package_dir})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/tersum DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
   FILES_MATCHING PATTERN "*.hpp" PATTERN "*.h")

@@ -3,8 +3,9 @@
 #
 #   scripts/test_tensorflow.sh --quick          one job with Keras 3 on TensorFlow, as in CI
 #   scripts/test_tensorflow.sh [ARGUMENT...]    also with tf-keras, JAX and PyTorch; the arguments are for pytest
+#   scripts/test_tensorflow.sh --releases       older releases of TensorFlow and Keras, which need python3.11
 #
-# It needs the release build, and without --quick also build/torch: `scripts/test.sh --build release` makes both.
+# It needs the release build, and without an option also build/torch: `scripts/test.sh --build release` makes both.
 # TensorFlow goes into build/tensorflow, and Keras without it into build/keras, so that no other test imports them.
 set -uo pipefail
 [[ ${1:-} != @(-h|--help) ]] || { sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" && exit; }
@@ -20,7 +21,7 @@ fail() {
 
 # install ENVIRONMENT ARGUMENT...: pip install, into an environment that is made if it is missing.
 install() {
-  [ -x "$1/bin/pip" ] || "$(base_python)" -m venv "$1" || fail "cannot make $1"
+  [ -x "$1/bin/pip" ] || "${interpreter:-$(base_python)}" -m venv "$1" || fail "cannot make $1"
   "$1/bin/pip" install -q --disable-pip-version-check --no-compile "${@:2}" || fail "pip cannot install ${*:2}"
 }
 
@@ -28,6 +29,13 @@ install() {
 install build/tensorflow -r $folder/requirements.txt
 if [ "${1:-}" = --quick ]; then
   set -- -m quick
+elif [ "${1:-}" = --releases ]; then
+  for release in 2.12 2.13 2.15; do
+    interpreter=python3.11 install build/tensorflow-$release pytest "tensorflow-cpu==$release.*"
+  done
+  interpreter=python3.11 install build/keras-3.5 pytest 'tensorflow-cpu==2.17.*' 'keras==3.5.*'
+  export TENSORFLOW_RELEASES=$PWD/build
+  set -- -k older_release "${@:2}"
 else
   install build/tensorflow --no-deps 'tf-keras==2.22.*'  # It would bring a second TensorFlow, for GPUs.
   [ -x build/keras/bin/pip ] || "$python" -m venv build/keras || fail "cannot make build/keras"

@@ -60,6 +60,14 @@ target_link_options(tersum PRIVATE LINKER:-z,nodelete)
 set_target_properties(tersum PROPERTIES VERSION ${PROJECT_VERSION} SOVERSION 0
   LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
 
+# The operator for TensorFlow. It links neither TensorFlow nor libtersum, and Python finds it beside the latter.
+file(GLOB operator_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/integrations/tersum/horovod/_operator/*.cpp)
+add_library(tersum_tensorflow MODULE ${operator_sources})
+target_link_libraries(tersum_tensorflow PRIVATE tersum_include tersum_options Threads::Threads ${CMAKE_DL_LIBS})
+set_target_properties(tersum_tensorflow PROPERTIES CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
+target_link_options(tersum_tensorflow PRIVATE LINKER:--exclude-libs,ALL LINKER:-z,nodelete)
+add_dependencies(tersum tersum_tensorflow)
+
 # What most installed programs link: the runtime's headers, and the code in libtersum. With a copy of the runtime, each
 # would repeat all GPU code. They use internal functions, so they need the library of the same build.
 add_library(tersum_shared_runtime INTERFACE)

@@ -62,6 +62,9 @@ TERSUM_API int tersum_named_start(tersum_named_t* named, const tersum_named_call
  * the others can go on with all collectives without it, with 0 with all-reduces only. */
 TERSUM_API int tersum_named_join(tersum_named_t* named, int everything, tersum_work_t** work);
 
+/** As NamedCalls::set_match_timeout(). 0: no limit, which is the default. */
+TERSUM_API int tersum_named_set_match_timeout(tersum_named_t* named, int64_t timeout_ms);
+
 /** Result `tensor` of a call that makes memory for its results, and has succeeded: *data, 64-byte
  * aligned, and rows[size of the communicator], which came from each rank (of a reduce-scatter: went
  * there). The memory lives until tersum_work_free(). */

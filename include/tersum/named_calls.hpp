@@ -2,6 +2,7 @@
 // DeltaGather remembers the last result of each name, and sends only what has changed.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -114,6 +115,11 @@ class NamedCalls {
   /// others' sums and averages count zeros for it, and other reductions leave it out. Other
   /// collectives of the others go on without it if `everything`, and fail otherwise.
   NamedWork join(bool everything = false) const;
+
+  /// If every rank waits in calls that another has not made, and no call is made or runs for
+  /// `timeout`, these calls fail with Mismatch, which lists them. A rank without a pending call is
+  /// still waited for. Only the first rank's value counts. Zero, the default, sets no limit.
+  void set_match_timeout(std::chrono::milliseconds timeout) const;
 
   int size() const;
 

@@ -271,6 +271,7 @@ _FUNCTIONS = """
     named_create           pointer pointer
     named_start            pointer pointer pointer
     named_join             pointer int pointer
+    named_set_match_timeout pointer int64
     named_result           pointer size pointer pointer
     named_last_joined      pointer pointer
     named_sent_bytes       pointer pointer

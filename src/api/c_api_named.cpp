@@ -89,6 +89,12 @@ int tersum_named_join(tersum_named_t* named, int everything, tersum_work_t** wor
                      [&](const tersum::NamedCalls& calls) { return calls.join(everything != 0); });
 }
 
+int tersum_named_set_match_timeout(tersum_named_t* named, int64_t timeout_ms) {
+  return guarded([&] {
+    required(named, "named").calls.set_match_timeout(std::chrono::milliseconds(timeout_ms));
+  });
+}
+
 int tersum_named_result(const tersum_work_t* work, size_t tensor, void** data, size_t* rows) {
   return guarded([&] {
     const tersum::NamedResult& result = result_of(work);

@@ -50,6 +50,12 @@ NamedWork NamedCalls::join(bool everything) const try {
   rethrow_as_error("join");
 }
 
+void NamedCalls::set_match_timeout(std::chrono::milliseconds timeout) const {
+  if (timeout.count() < 0)
+    throw Error(Code::InvalidArgument, "the match timeout is negative: give 0 for no limit");
+  usable(state_).set_match_timeout(timeout);
+}
+
 int NamedCalls::size() const {
   return usable(state_).size();
 }

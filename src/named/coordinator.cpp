@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstdio>
 #include <numeric>
+#include <ranges>
+#include <set>
 #include <utility>
 
 #include "src/exchange/slice_job.hpp"
@@ -10,7 +12,7 @@
 namespace tersum {
 namespace {
 
-constexpr std::size_t kNamesInReport = 6;
+constexpr std::size_t kNamesInReport = 6, kNamesInError = 50;
 
 std::string quoted(const Terms& terms) {
   return std::string(to_string(terms.kind)) + " \"" + terms.name + "\"";
@@ -71,6 +73,7 @@ Coordinator::Coordinator(std::vector<int> members, const Options& options)
 
 void Coordinator::hear(int member, std::string_view text) {
   const auto from = static_cast<std::size_t>(member);
+  last_event_ = Clock::now();
   LetterReader letter(text);
   while (!letter.at_end()) {
     switch (static_cast<Tell>(letter.number())) {
@@ -247,6 +250,7 @@ void Coordinator::make_ready(Call call) {
 }
 
 void Coordinator::on_run_end(std::uint64_t run) {
+  last_event_ = Clock::now();
   const auto ended = running_.extract(run);
   for (const scheduler::SliceId id : ended.mapped()) release(id);
 }
@@ -376,6 +380,31 @@ void Coordinator::report_late(Clock::duration patience) {
     for (std::size_t m = 0; m < members_.size(); ++m)
       if (m == 0 || std::ranges::count(missing, members_[m]) > 0) say(m, Order::Say).text(text);
   }
+}
+
+void Coordinator::fail_unmatched(Clock::duration timeout) {
+  if (open_.empty() || !ready_.empty() || Clock::now() - last_event_ < timeout) return;
+  std::map<std::vector<int>, std::set<std::string>> made;  // by who has called
+  std::set<int> waiting;
+  for (const auto& [name, call] : open_) {
+    std::vector<int> ranks;
+    for (std::size_t m = 0; m < members_.size(); ++m)
+      if (!call.is_absent(m)) ranks.push_back(members_[m]);
+    waiting.insert(ranks.begin(), ranks.end());
+    made[ranks].insert(quoted(call.terms()));
+  }
+  for (std::size_t m = 0; m < members_.size(); ++m)
+    if (presence_[m] == Presence::Here && !waiting.contains(members_[m])) return;  // It is late.
+  std::string text = "all ranks wait in calls that find no match";
+  for (const auto& [ranks, names] : made) {
+    text += "; only " + rank_list(ranks) + (ranks.size() == 1 ? " has" : " have") + " called ";
+    std::size_t count = 0;
+    for (const std::string& name : names | std::views::take(kNamesInError))
+      text += (count++ == 0 ? "" : ", ") + name;
+    if (names.size() > count) text += " and " + std::to_string(names.size() - count) + " more";
+  }
+  const Status why(Code::Mismatch, text + ". Make the same calls on all ranks, with equal names");
+  for (const auto& [name, call] : std::exchange(open_, {})) fail(call, why);
 }
 
 }  // namespace tersum

@@ -70,6 +70,9 @@ class Coordinator {
   /// Says who has not made calls that others have made longer ago than `patience`, to those who wait
   /// and to those who are late, each time after twice the time.
   void report_late(Clock::duration patience);
+  /// Fails the calls that wait, if each member has made one of them or has joined, and nothing has
+  /// happened for `timeout`.
+  void fail_unmatched(Clock::duration timeout);
   /// True while a call waits for some member.
   bool waits() const noexcept { return !open_.empty() || joined_count_ > 0; }
 
@@ -112,6 +115,7 @@ class Coordinator {
   std::vector<scheduler::SliceId> free_ids_;
   std::map<std::uint64_t, std::vector<scheduler::SliceId>> running_;
   std::uint64_t next_run_ = 0;
+  Clock::time_point last_event_;  ///< when a member last said something, or a run ended
   std::vector<Presence> presence_;
   Status departure_;  ///< why no call can run any more, if one of them has left
   int joined_count_ = 0, last_joined_ = -1;

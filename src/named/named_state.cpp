@@ -135,6 +135,13 @@ std::shared_ptr<NamedWorkState> NamedState::hand_over(PendingCall call) {
   return work;
 }
 
+void NamedState::set_match_timeout(std::chrono::milliseconds timeout) {
+  engine().submit(runtime::make_command([self = shared_from_this(), timeout] {
+    self->match_timeout_ = std::min<std::chrono::milliseconds>(timeout, std::chrono::years(1));
+    if (self->coordinator_) self->consult();
+  }));
+}
+
 void NamedState::close() noexcept {
   const Session& session = *communicator_->session;
   if (!session.usable()) return process::keep(shared_from_this());
@@ -232,6 +239,7 @@ void NamedState::consult() {
     if (!self->failure_.is_ok()) return;
     self->guarded([&] { self->send_orders(); });
     self->watch();
+    self->watch_matches();
   }));
 }
 
@@ -269,6 +277,21 @@ void NamedState::watch() {
     if (!self) return;
     self->watching_ = false;
     self->coordinator_->report_late(patience);
+    self->consult();
+  });
+}
+
+/// While calls wait for somebody, looks from time to time whether they wait for each other.
+void NamedState::watch_matches() {
+  if (watching_matches_ || match_timeout_.count() == 0 || !coordinator_->waits()) return;
+  watching_matches_ = true;
+  const auto pause = std::clamp<std::chrono::milliseconds>(
+      match_timeout_ / 4, std::chrono::milliseconds(1), std::chrono::seconds(1));
+  engine().call_later(pause, [weak = weak_from_this()] {
+    const auto self = weak.lock();
+    if (!self) return;
+    self->watching_matches_ = false;
+    if (self->match_timeout_.count() > 0) self->coordinator_->fail_unmatched(self->match_timeout_);
     self->consult();
   });
 }

@@ -1,6 +1,7 @@
 // A member's side of named calls: what its threads have started, and how it follows the coordinator.
 #pragma once
 
+#include <chrono>
 #include <cstdint>
 #include <list>
 #include <memory>
@@ -31,6 +32,7 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
 
   std::shared_ptr<NamedWorkState> start(NamedCall call);
   std::shared_ptr<NamedWorkState> join(bool everything);
+  void set_match_timeout(std::chrono::milliseconds timeout);
   std::uint64_t sent_bytes() const noexcept { return group_->sent_bytes.load(); }
   int size() const noexcept { return group_->size(); }
   void require_usable() const { communicator_->session->require_usable(); }
@@ -77,6 +79,7 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   void consult();
   void send_orders();
   void watch();
+  void watch_matches();
 
   // From the coordinator.
   void obey(std::string_view text);
@@ -106,7 +109,8 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   PendingCall join_;
   std::unique_ptr<Coordinator> coordinator_;  ///< on the first member
   std::uint64_t runs_ = 0;
-  bool consulting_ = false, watching_ = false;
+  std::chrono::milliseconds match_timeout_{0};
+  bool consulting_ = false, watching_ = false, watching_matches_ = false;
   Status failure_;  ///< no more calls
 };
 

@@ -1,6 +1,6 @@
 """Runs Horovod's own tests, unmodified, against Tersum.
 
-usage: horovod_suite.py [--suite NAME] HOROVOD_SOURCES TERSUM_RUN [RANKS [PYTEST_ARGUMENT...]]
+usage: horovod_suite.py [--suite NAME] [--graph] HOROVOD_SOURCES TERSUM_RUN [RANKS [PYTEST_ARGUMENT...]]
 
 NAME: that of a file test/parallel/test_NAME.py: torch (the default), tensorflow, tensorflow2_keras, ...
 
@@ -20,7 +20,7 @@ grouped_reducescatter_prescale want three times an fp16 number m exactly, as fp1
 17 numbers that the first of these tests expects 12 do not exist. Horovod adds fp16 numbers in fp32 and rounds each sum, so it
 returns the fp16 number next to 3m, too, and fails there.
 
-The tests of TensorFlow run only eagerly here, since Tersum refuses TensorFlow 1's graphs.
+The tests of TensorFlow run eagerly. With --graph, those of test_tensorflow.py run in TensorFlow 1's graphs and sessions.
 - test_tensorflow.py: on 2 ranks with Keras 3, 85 pass. Three are skipped because they are for such graphs, and the other
   skipped ones need GPUs. test_elastic_state fails, since TensorFlowState is refused. test_horovod_syncbn_cpu and
   test_partial_distributed_gradient_tape use `fused` and Variable.ref(), which Keras 3 has removed. They pass with tf-keras.
@@ -29,6 +29,7 @@ The tests of TensorFlow run only eagerly here, since Tersum refuses TensorFlow 1
   but its test wants an fp16 error below 1e-8, which NumPy 2 rounds to 0.
 """
 
+import functools
 import os
 import subprocess
 import sys
@@ -59,10 +60,26 @@ def prepare_torch():
         torch.optim.Muon.__module__ = "newer"
 
 
+def in_graph_mode(tests):
+    """Makes each test of the class run in a graph of its own, with a default session."""
+    import tensorflow as tf
+
+    def wrapped(test):
+        @functools.wraps(test)
+        def run(self):
+            with tf.Graph().as_default(), self.session():
+                test(self)
+        return run
+
+    for name, test in list(vars(tests).items()):
+        if name.startswith("test"):
+            setattr(tests, name, wrapped(test))
+
+
 def prepare_tensorflow():
     import horovod.tensorflow  # noqa: F401
     from tensorflow.python.framework import test_util
-    test_util.run_all_in_graph_and_eager_modes = lambda tests: tests
+    test_util.run_all_in_graph_and_eager_modes = in_graph_mode if os.environ.get("SUITE_IN_GRAPHS") else lambda tests: tests
 
 
 def run_rank(suite, sources, arguments):
@@ -85,6 +102,8 @@ def main():
     if sys.argv[1] == "--suite":
         suite = sys.argv[2]
         del sys.argv[1:3]
+    if sys.argv[1] == "--graph":
+        os.environ["SUITE_IN_GRAPHS"] = sys.argv.pop(1)
     sources, launcher, ranks = sys.argv[1], sys.argv[2], (sys.argv[3:] or ["2"])[0]
     command = [launcher, "-n", ranks, "--horovod", "--", sys.executable, "-B", __file__, "--rank", suite, sources,
                *sys.argv[4:]]

@@ -87,6 +87,7 @@ def layout(options):
         if not (prefix / "include/tersum" / header).is_file():
             sys.exit(f"{header} is not installed")
     for path in (f"{options.libdir}/libtersum.so", f"{options.libdir}/pkgconfig/tersum.pc",
+                 f"{options.libdir}/libtersum_tensorflow.so",
                  f"{options.libdir}/cmake/tersum/tersumConfig.cmake",
                  f"{options.libdir}/cmake/tersum/tersumConfigVersion.cmake",
                  f"{options.libdir}/python/tersum/torch/__init__.py",

@@ -208,6 +208,7 @@ def checks_of_contents(wheel: Path, _: Path) -> Iterator[str]:
         with_gpu_code = [name for name in names if b"\0.nv_fatbin\0" in archive.read(name)]
         expect(set(with_gpu_code) <= {"tersum/lib/libtersum.so"}, f"GPU code is in {with_gpu_code}")
         yield "no program repeats the library's GPU code"
+    expect("tersum/lib/libtersum_tensorflow.so" in names, "it lacks the operator for TensorFlow")
     licences = {name.split("/")[3] for name in names if "/licenses/bundled/" in name}
     has_module = any("/_ready/" in name for name in names)
     for wanted in [*LICENSED, *["torch", "python"] * has_module]:

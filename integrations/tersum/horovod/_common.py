@@ -1,6 +1,8 @@
 """Gathers the names that the modules for TensorFlow and Keras have in common."""
 # ruff: noqa: F401
 
+import sys as _sys
+
 from ._basics import (
     Adasum,
     Average,
@@ -14,7 +16,6 @@ from ._basics import (
     mpi_threads_supported,
     shutdown,
 )
-from ._basics import not_built as _not_built
 from ._host.calls import allgather_object, broadcast_object
 from ._host.options import Compression
 from ._job import (
@@ -39,8 +40,16 @@ from .common.util import (
     rocm_built,
 )
 
-broadcast_global_variables = _not_built(
-    "broadcast_global_variables()",
-    "TensorFlow 1",
-    "use hvd.broadcast_variables() or hvd.callbacks.BroadcastGlobalVariablesCallback",
-)
+
+def broadcast_global_variables(root_rank: int) -> None:
+    """Broadcasts all global variables of TensorFlow 1's graph, in the session of Keras."""
+    tf = _sys.modules.get("tensorflow")
+    if tf is None or tf.executing_eagerly():
+        raise RuntimeError(
+            "hvd.broadcast_global_variables() needs a graph of TensorFlow 1: use "
+            "hvd.broadcast_variables() or hvd.callbacks.BroadcastGlobalVariablesCallback"
+        )
+    from .tensorflow import mpi_ops
+
+    operation = mpi_ops.broadcast_global_variables(root_rank)
+    tf.compat.v1.keras.backend.get_session().run(operation)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import warnings
 
 from tersum import _settings
@@ -22,6 +23,7 @@ _KNOWN = {
     "HOROVOD_GLOO_RENDEZVOUS_ADDR", "HOROVOD_GLOO_RENDEZVOUS_PORT", "HOROVOD_SECRET_KEY", "HOROVOD_ELASTIC_WORKER",
     "HOROVOD_ELASTIC_TIMEOUT", "HOROVOD_ELASTIC_MIN_RANKS", "HOROVOD_TEST_GPU", "HOROVOD_MIXED_INSTALL",
 }
+_MATCH_TIMEOUT = "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"
 # Of Horovod's build. Images of containers have them set.
 _BUILD = re.compile(r"HOROVOD_(WITH|WITHOUT|GPU|ALLOW|BUILD|CMAKE|CUDA|NCCL|ROCM|DEBUG|VERSION)(_|$)")
 # Nothing here needs them, unless they switch something off. The text says what does their job.
@@ -57,6 +59,14 @@ def job_goes_on_without_joined():
     return is_on("HOROVOD_JOIN_EVERYTHING")
 
 
+def match_timeout_ms():
+    """With TensorFlow: how long all ranks may wait in calls that find no match. 0 stands for no limit."""
+    value = os.environ.get(_MATCH_TIMEOUT) or "30"
+    if not re.fullmatch(r"\d{1,9}(\.\d*)?", value):
+        raise ValueError(f"{_MATCH_TIMEOUT}={value} is no number of seconds")
+    return round(1000 * float(value))
+
+
 def check_size(size):
     """ValueError if the launcher has started more ranks than have met."""
     if os.environ.get("HOROVOD_SIZE", str(size)) != str(size):
@@ -69,6 +79,8 @@ def settings():
     result = {}
     for name, value in os.environ.items():
         if not name.startswith("HOROVOD_") or name in _KNOWN or _BUILD.match(name) or not value:
+            continue
+        if name == _MATCH_TIMEOUT and "tersum.horovod._operator" in sys.modules:
             continue
         if name in _TRANSLATED:
             setting, convert = _TRANSLATED[name]

@@ -24,13 +24,15 @@ class Tensors(collections.namedtuple("Tensors", "pointers outputs dtypes shapes"
 class _Set:
     """A process set on this rank: its communicator, and the calls on it."""
 
-    def __init__(self, ranks, communicator):
-        self.ranks = ranks
+    def __init__(self, number, ranks, communicator):
+        self.number, self.ranks = number, ranks
         self.communicator = communicator
         self.unnamed = collections.Counter()
         self._handle = ctypes.c_void_p()
         if communicator is not None:
             _library.call("named_create", communicator.handle, ctypes.byref(self._handle))
+            for watcher in _watchers:
+                watcher(number, self)
 
     def start(self, kind, name, tensors=None, op="sum", root=0, scales=(1.0, 1.0), splits=None, remark="", keep=(),
               priority=0):
@@ -64,6 +66,8 @@ class _Set:
 
     def leave(self):
         """Calls that wait for this rank fail."""
+        for watcher in _watchers:
+            watcher(self.number, None)
         handle, self._handle = self._handle, ctypes.c_void_p()
         _library.call("named_destroy", handle)
 
@@ -79,7 +83,7 @@ class _Job:
     def __init__(self, communicator):
         self.rank, self.size = communicator.rank, communicator.size
         _environment.check_size(self.size)
-        self.sets = {0: _Set(list(range(self.size)), communicator)}
+        self.sets = {0: _Set(0, list(range(self.size)), communicator)}
         self.next_set = 1
         host = _settings.variable("TERSUM_HOST_ID") or socket.gethostname()
         hosts = (ctypes.c_char * (64 * self.size))()
@@ -104,7 +108,7 @@ class _Job:
             raise ValueError(f"there is a process set {ranks} already: use that one")
         group = self.sets[0].communicator.split(0 if self.rank in ranks else -1)
         number, self.next_set = self.next_set, self.next_set + 1
-        self.sets[number] = _Set(ranks, group)
+        self.sets[number] = _Set(number, ranks, group)
         return number
 
     def close(self):
@@ -117,6 +121,15 @@ class _Job:
 
 _job = None
 _lock = threading.Lock()
+_watchers = []
+
+
+def watch_sets(watcher):
+    """Calls watcher(id, set) for each process set of this rank, now and later, and watcher(id, None) before it closes."""
+    _watchers.append(watcher)
+    for number, known in (_job.sets if _job else {}).items():
+        if known._handle:
+            watcher(number, known)
 
 
 def job():

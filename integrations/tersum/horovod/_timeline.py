@@ -34,11 +34,11 @@ class _Timeline:
     def _now(self):
         return (time.perf_counter_ns() - self._begin) / 1000
 
-    def record(self, name, operation, work):
-        """A span from now until the work ends."""
+    def record(self, name, operation, handle):
+        """A span from now until the work with this handle ends."""
         number = next(self._numbers)
         self._pending[number] = name, operation, self._now()
-        _library.call("work_then", work._handle, self._callback, ctypes.c_void_p(number))
+        _library.call("work_then", handle, self._callback, ctypes.c_void_p(number))
 
     def _on_end(self, number, code, _):
         name, operation, begin = self._pending.pop(number)
@@ -63,11 +63,27 @@ class _Timeline:
 
 _timeline = None
 _late = []  # closed, but the library will still call them
+_watchers = []
 
 
 def record(name, operation, work):
-    if _timeline is not None:
-        _timeline.record(name, operation, work)
+    record_handle(name, operation, work._handle)
+
+
+def record_handle(name, operation, handle):
+    if (timeline := _timeline) is not None:
+        timeline.record(name, operation, handle)
+
+
+def watch(watcher):
+    """Tells watcher(is_on) whether a timeline is being recorded, now and at each change."""
+    _watchers.append(watcher)
+    _tell_watchers()
+
+
+def _tell_watchers():
+    for watcher in _watchers:
+        watcher(_timeline is not None)
 
 
 def start_timeline(file_path, mark_cycles=False):
@@ -80,6 +96,7 @@ def start_timeline(file_path, mark_cycles=False):
     stop_timeline()
     if _job.rank() == 0:
         _timeline = _Timeline(file_path)
+        _tell_watchers()
 
 
 def stop_timeline():
@@ -93,6 +110,7 @@ def end():
     global _timeline
     ended, _timeline = _timeline, None
     if ended is not None:
+        _tell_watchers()
         ended.close()
 
 

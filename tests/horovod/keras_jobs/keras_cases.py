@@ -369,7 +369,7 @@ def test_collectives_take_numbers_and_arrays():
 
 
 def test_what_is_not_built_says_so():
-    for call in hvd.elastic.run, hvd.elastic.CommitStateCallback, hvd.broadcast_global_variables:
+    for call in hvd.elastic.run, hvd.elastic.CommitStateCallback:
         with pytest.raises(NotImplementedError, match="Tersum does not support"):
             call(0)
 

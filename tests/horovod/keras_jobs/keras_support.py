@@ -7,8 +7,8 @@ import horovod.keras as hvd
 import numpy as np
 import pytest
 
-IS_KERAS_3 = not os.environ.get("TF_USE_LEGACY_KERAS")
-keras = importlib.import_module("keras" if IS_KERAS_3 else "tf_keras")
+keras = importlib.import_module("tf_keras" if os.environ.get("TF_USE_LEGACY_KERAS") else "keras")
+IS_KERAS_3 = hasattr(keras, "ops")  # Until TensorFlow 2.15, `keras` is what became tf-keras.
 BACKEND = keras.backend.backend()
 BATCH, STEPS = 4, 6
 

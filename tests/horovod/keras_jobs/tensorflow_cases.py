@@ -320,14 +320,10 @@ def test_batch_normalization_has_the_moments_of_all_samples():
     assert_same_on_all_ranks(flat(synced))
 
 
-def test_xla_and_tensorflow_1_are_refused_with_a_remedy():
+def test_xla_and_elastic_training_are_refused_with_a_remedy():
     with pytest.raises(ValueError, match="pass jit_compile=False"):
         tf.function(lambda: hvd.allreduce(tf.ones(2)), jit_compile=True)()
-    with tf.Graph().as_default(), pytest.raises(NotImplementedError, match="TensorFlow 1"):
-        hvd.allreduce(tf.ones(2))
-    with pytest.raises(NotImplementedError, match="TensorFlow 1"):
-        hvd.DistributedOptimizer(tf.compat.v1.train.AdamOptimizer())
-    for name in hvd.BroadcastGlobalVariablesHook, hvd.elastic.run, hvd.elastic.TensorFlowKerasState:
+    for name in hvd.elastic.run, hvd.elastic.TensorFlowKerasState:
         with pytest.raises(NotImplementedError, match="Tersum does not support"):
             name(0)
 

@@ -16,11 +16,12 @@ from tersum._paths import program
 
 HERE = Path(__file__).absolute().parent
 OF_KERAS = "keras_cases.py", "replica_cases.py", "checkpoint_cases.py"
+OF_TENSORFLOW = "tensorflow_cases.py", "graph_cases.py", "session_cases.py"
 
 
-def run_job(*arguments, backend="tensorflow", **variables):
+def run_job(*arguments, backend="tensorflow", python=None, **variables):
     """Runs Python on two ranks, and returns the status and the output."""
-    python = sys.executable if backend == "tensorflow" else os.environ["KERAS_PYTHON"]
+    python = python or (sys.executable if backend == "tensorflow" else os.environ["KERAS_PYTHON"])
     ended = subprocess.run(
         [program("tersum-run"), "-n", "2", "--horovod", "--", python, *arguments],
         env={**os.environ, "KERAS_BACKEND": backend, "TF_CPP_MIN_LOG_LEVEL": "2", **variables},
@@ -42,14 +43,36 @@ def assert_cases_pass(*arguments, **options):
 def test_fit_and_a_tape_train_like_one_process_and_names_stay():
     chosen = "two_ranks_train or different_shapes or by_compile or (once and graph) or recorded"
     chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
+    chosen += " or different_orders or parallel_calls or without_a_match or a_session_broadcasts"
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
-    files = *OF_KERAS, "tensorflow_cases.py", "interface_cases.py"
+    files = *OF_KERAS, *OF_TENSORFLOW, "interface_cases.py"
     assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)
 
 
 @pytest.mark.parametrize("is_legacy", ["", "1"], ids=["keras-3", "tf-keras"])
 def test_all_cases_with_tensorflow(is_legacy):
-    assert_cases_pass(*OF_KERAS, "tensorflow_cases.py", TF_USE_LEGACY_KERAS=is_legacy)
+    assert_cases_pass(*OF_KERAS, *OF_TENSORFLOW, TF_USE_LEGACY_KERAS=is_legacy)
+
+
+def test_graphs_need_only_one_inter_op_thread():
+    assert_cases_pass("graph_cases.py", "-k", "not saved_model", TF_NUM_INTEROP_THREADS="1")
+
+
+def python_of(release):
+    """Returns the Python of an environment that `test_tensorflow.sh --releases` has made."""
+    if not os.environ.get("TENSORFLOW_RELEASES"):
+        pytest.skip("scripts/test_tensorflow.sh --releases runs it")
+    return Path(os.environ["TENSORFLOW_RELEASES"], release, "bin/python")
+
+
+@pytest.mark.parametrize("release", ["tensorflow-2.13", "tensorflow-2.15", "keras-3.5"])
+def test_all_cases_with_an_older_release(release):
+    assert_cases_pass(*OF_KERAS, *OF_TENSORFLOW, python=python_of(release))
+
+
+def test_an_older_release_without_asynchronous_kernels_is_refused():
+    status, output = run_job("-c", "import horovod.tensorflow", python=python_of("tensorflow-2.12"))
+    assert status != 0 and "lacks TF_NewAsyncKernelBuilder(): install TensorFlow 2.13" in output
 
 
 @pytest.mark.parametrize("backend", ["jax", "torch"])
@@ -84,6 +107,30 @@ def test_a_dead_rank_ends_a_compiled_step_with_its_name(backend):
     assert status != 0 and re.search(
         r"fit\(\) has failed: .*HorovodInternalError: .*rank 1", output
     ), output
+
+
+LEAVING = """
+import os, tensorflow as tf, horovod.tensorflow as hvd
+hvd.init()
+step = tf.function(lambda: [hvd.allreduce(1.0, name=f"call_{number}") for number in range(20)])
+step()
+if hvd.rank() == 1:
+    try:
+        LEAVE
+    except tf.errors.InvalidArgumentError:
+        raise SystemExit(0)  # With this status the launcher leaves rank 0 to find out by itself.
+try:
+    step()
+except tf.errors.UnknownError as error:
+    raise SystemExit("the step has failed: " + " ".join(str(error).split()))
+"""
+RAISING_STEP = "tf.function(lambda x: hvd.allreduce(tf.debugging.check_numerics(x, '')))(1e99)"
+
+
+@pytest.mark.parametrize("how", ["os._exit(0)", RAISING_STEP], ids=["dies", "raises"])
+def test_a_rank_that_leaves_fails_all_pending_calls(how):
+    status, output = run_job("-c", LEAVING.replace("LEAVE", how), TF_NUM_INTEROP_THREADS="1")
+    assert status == 1 and re.search(r"the step has failed: .*rank 1", output), output
 
 
 def test_the_example_learns_with_a_seventh_of_the_bytes(tmp_path):

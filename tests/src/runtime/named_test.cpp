@@ -136,6 +136,21 @@ TEST(NamedCalls, ThatDisagreeFailAloneWithRanksAndValues) {
   });
 }
 
+TEST(NamedCalls, ThatWaitForEachOtherFailAndAreListed) {
+  with_named_calls(3, [](int rank, const NamedCalls& calls) {
+    calls.set_match_timeout(std::chrono::milliseconds(20));
+    Floats data(1, 1);
+    const Status status =
+        outcome(calls.start(call_of(rank == 1 ? "b" : "a", NamedKind::AllReduce, data)));
+    EXPECT_EQ(status.code(), Code::Mismatch);
+    EXPECT_NE(status.message().find("only ranks 0, 2 have called all_reduce \"a\"; "
+                                    "only rank 1 has called all_reduce \"b\""),
+              std::string::npos)
+        << status.message();
+    EXPECT_TRUE(succeeds(calls.start(call_of("a", NamedKind::AllReduce, data))));
+  });
+}
+
 TEST(NamedCalls, RefuseANameThatIsPending) {
   with_named_calls(2, [](int rank, const NamedCalls& calls) {
     Floats data(1, 1), other(1, 1);

@@ -1,93 +1,31 @@
-"""Calls the host from TensorFlow. All private names of TensorFlow are here."""
+"""Hands the gradients of TensorFlow to a Reducer, eagerly or from a graph."""
 
 from __future__ import annotations
 
+import collections
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused-ignore]
-from tensorflow.python.saved_model import (  # type: ignore[import-not-found, import-untyped, unused-ignore]
-    save_context,
-)
 
-import tersum
 from tersum._exchange.replicas import mixed
 
 from .._host.calls import Array
 from .._host.reducer import Reducer
 from .._host.sources import Gradient, Source, Sparse, source_of
+from .._operator import graphs, host
+from .._operator.collectives import rows_spec, same_spec
 from ..common.exceptions import HorovodInternalError
-from . import XLA_REFUSAL
 
 
 def _eagerly(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls `function`, and raises its errors as those of Horovod's operators."""
+    """Calls `function`, and raises its errors as a node of a graph would."""
     try:
         return function(*arguments)
-    except HorovodInternalError as error:
-        is_mismatch = isinstance(error.__cause__, tersum.Mismatch)
-        kind = tf.errors.FailedPreconditionError if is_mismatch else tf.errors.UnknownError
-        raise kind(None, None, str(error)) from error
-    except ValueError as error:
-        raise tf.errors.InvalidArgumentError(None, None, str(error)) from error
-
-
-@functools.cache
-def _order() -> Any:
-    """Returns a variable that a graph writes before and after each call.
-
-    TensorFlow keeps the writes to a variable in program order, even across nested functions. So
-    all ranks make their calls in one order, and only one thread at a time blocks in a call.
-    """
-    with tf.init_scope(), tf.device("/CPU:0"):
-        return tf.Variable(0.0, trainable=False, name="horovod_order")
-
-
-def _write_order() -> list[Any]:
-    """Returns the operations that the next call must follow. A SavedModel cannot hold them."""
-    return [] if save_context.in_save_context() else [_order().assign(0.0, read_value=False)]
-
-
-def on_host(
-    function: Callable[..., Sequence[Array]], inputs: Sequence[Any], outputs: Sequence[Any]
-) -> list[Any]:
-    """Calls `function` with the inputs as arrays. `outputs` has a tf.TensorSpec for each result."""
-    if tf.executing_eagerly():
-        results = _eagerly(function, *(np.asarray(tensor) for tensor in inputs))
-        return [tf.convert_to_tensor(result) for result in results]
-    if not tf.compat.v1.executing_eagerly_outside_functions():
-        raise NotImplementedError(
-            "Tersum does not support TensorFlow 1's graphs and sessions: make Horovod's calls "
-            "eagerly or in a tf.function"
-        )
-    if tf.__internal__.get_enclosing_xla_context() is not None:
-        raise ValueError(XLA_REFUSAL)
-
-    def call(*arrays: Any) -> list[Array]:
-        return list(function(*map(np.asarray, arrays)))  # Scalars arrive as NumPy's scalars.
-
-    with tf.device("/CPU:0"):
-        with tf.control_dependencies(_write_order()):
-            results = tf.numpy_function(call, list(inputs), [spec.dtype for spec in outputs])
-        results = tf.nest.flatten(results)
-        with tf.control_dependencies(results):
-            _write_order()
-    for result, spec in zip(results, outputs):
-        result.set_shape(spec.shape)
-    return list(results)
-
-
-def same_spec(tensor: Any) -> Any:
-    """Returns the tf.TensorSpec of a result that is like `tensor`."""
-    return tf.TensorSpec(tensor.shape, tensor.dtype)
-
-
-def rows_spec(tensor: Any) -> Any:
-    """Returns the tf.TensorSpec of a result that is like `tensor`, with any number of rows."""
-    shape = None if tensor.shape.rank is None else [None, *tensor.shape[1:]]
-    return tf.TensorSpec(shape, tensor.dtype)
+    except (HorovodInternalError, ValueError) as error:
+        raise host.error_of(error) from error
 
 
 def _parts(gradient: Any) -> list[Any]:
@@ -138,17 +76,9 @@ def _digester(dtype: Any) -> Any:
     )
 
 
-def _check_replicas(reducer: Reducer, values: Sequence[Any]) -> None:
-    """Passes the digests of the variables to `reducer.check`."""
-
-    def check(*digests: Array) -> list[Array]:
-        assert reducer.check is not None
-        reducer.check([int(digest) for digest in digests])
-        return [np.array(True)]
-
+def _digests(values: Sequence[Any]) -> list[Any]:
     tensors = [tf.stop_gradient(tf.convert_to_tensor(value)) for value in values]
-    digests = [_digester(tensor.dtype)(tensor) for tensor in tensors]
-    on_host(check, digests, [tf.TensorSpec([], tf.bool)])
+    return [_digester(tensor.dtype)(tensor) for tensor in tensors]
 
 
 def reduce(
@@ -170,6 +100,9 @@ def reduce(
     parts = [part for gradient in prepared for part in _parts(gradient)]
     is_graph = not tf.executing_eagerly()
     layout = _regrouped([0] * len(parts), prepared)  # The callback must not keep the graph alive.
+    members = reducer.options.process_set.process_set_id
+    # Another node may use the reducer between this one and its check.
+    checks: collections.deque[Callable[[Sequence[int]], None]] = collections.deque()
 
     def run(loss_scale: Array, *arrays: Array) -> tuple[bool, list[Gradient]]:
         local = _regrouped(arrays, layout)
@@ -180,8 +113,17 @@ def reduce(
 
     def run_in_graph(*arrays: Array) -> list[Array]:
         is_due, reduced = run(*arrays)
+        checks.extend([reducer.check] if reducer.check else [])
         flags = np.array(is_due), np.array(reducer.check is not None)
         return [*flags, *(part for gradient in reduced for part in _parts(gradient))]
+
+    def check(*digests: Array) -> list[Array]:
+        checks.popleft()(list(map(int, digests)))
+        return [np.array(True)]
+
+    def check_in_graph() -> Any:
+        turn, spec = graphs.Key(members, "check of replicas"), tf.TensorSpec([], tf.bool)
+        return host.on_host(check, _digests(checked), [spec], members, turn)[0]
 
     checked = [value if source.is_variable else 0.0 for source, value in zip(sources, values)]
     inputs = [tf.cast(scale, tf.float32), *parts]
@@ -190,13 +132,16 @@ def reduce(
         for gradient in prepared:
             spec_of = rows_spec if isinstance(gradient, Sparse) else same_spec
             outputs += map(spec_of, _parts(gradient))
-        is_due, must_check, *tensors = on_host(run_in_graph, inputs, outputs)
-        when(must_check, lambda: _check_replicas(reducer, checked), lambda: None)
+        turn = None if reducer.is_alone() else graphs.Key(members, "gradients", is_turn=True)
+        is_due, must_check, *tensors = host.on_host(run_in_graph, inputs, outputs, members, turn)
+        is_checked = tf.cond(must_check, check_in_graph, lambda: tf.constant(True))
+        with tf.control_dependencies([is_checked]):  # A session runs only what is needed.
+            is_due, *tensors = map(tf.identity, [is_due, *tensors])
         results = _regrouped(tensors, prepared)
     else:
         is_due, results = _eagerly(run, *map(np.asarray, inputs))
         if reducer.check:
-            _check_replicas(reducer, checked)
+            _eagerly(reducer.check, list(map(int, _digests(checked))))
     return is_due, list(map(_as_tensor, results, gradients, sources))
 
 

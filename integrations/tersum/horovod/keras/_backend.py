@@ -56,5 +56,7 @@ def to_numpy(value: Any) -> Any:
     return np.asarray(value.numpy() if hasattr(value, "numpy") else value)
 
 
-if keras.backend.backend() == "jax":
-    bridge_of(keras)  # It divides the GPUs among the ranks, which must be done before JAX starts.
+# JAX's bridge divides the GPUs among the ranks, which must be done before JAX starts. That of
+# TensorFlow loads the operator, and so refuses a release that is too old.
+if keras.backend.backend() in ("jax", "tensorflow"):
+    bridge_of(keras)

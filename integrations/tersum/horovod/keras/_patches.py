@@ -140,6 +140,8 @@ def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
     scaler = arguments["self"]
     if package_of(scaler).backend.backend() != "tensorflow" or callable(loss):
         return
+    if isinstance(loss, float):  # Before Keras 3.12, a scaler that is not built returns a number.
+        return
     if hasattr(scaler, "loss_scale"):
         setattr(loss, LOSS_SCALE, scaler.loss_scale)
     else:

@@ -1,4 +1,4 @@
-"""Provides horovod.tensorflow on Tersum, for TensorFlow 2.
+"""Provides horovod.tensorflow on Tersum.
 
 Example:
 
@@ -16,12 +16,14 @@ from ._gradients import (
     DistributedOptimizer,
     PartialDistributedGradientTape,
 )
+from ._sessions import BroadcastGlobalVariablesHook, broadcast_object_fn
 from .mpi_ops import (
     allgather,
     allreduce,
     alltoall,
     broadcast,
     broadcast_,
+    broadcast_global_variables,
     broadcast_variables,
     grouped_allgather,
     grouped_allreduce,
@@ -35,4 +37,4 @@ from .mpi_ops import (
     size_op,
 )
 from .sync_batch_norm import SyncBatchNormalization
-from .util import BroadcastGlobalVariablesHook, _executing_eagerly, broadcast_object_fn
+from .util import _executing_eagerly

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from .._basics import Average
+from .._basics import Adasum, Average
 from .._bridges import LOSS_SCALE, without_autograph
 from .._bridges import tensorflow as bridge
 from .._bridges.tensorflow import tf
@@ -13,6 +13,7 @@ from .._host.reducer import Reducer
 from .._host.sources import known_source, source_of
 from ..common.process_sets import global_process_set
 from ..keras import _optimizer, _patches
+from . import _sessions
 from .mpi_ops import differentiable, grouped_allreduce
 
 
@@ -160,12 +161,20 @@ def DistributedOptimizer(
     process_set: Any = global_process_set,
     scale_local_gradients: bool = True,
 ) -> Any:
-    """Does what horovod.keras.DistributedOptimizer() does. It refuses TensorFlow 1's optimizers."""
+    """Does what horovod.keras.DistributedOptimizer() does, also for tf.compat.v1.train.
+
+    An optimizer of tf.compat.v1.train gets a wrapper, whose compute_gradients() reduces.
+    """
     if isinstance(optimizer, tf.compat.v1.train.Optimizer):
-        raise NotImplementedError(
-            f"{type(optimizer).__name__} belongs to TensorFlow 1, which Tersum does not support: "
-            "use an optimizer of tf.keras.optimizers"
-        )
+        if op == Adasum:
+            raise NotImplementedError(
+                "op=hvd.Adasum is not supported for an optimizer of TensorFlow: use hvd.Average"
+            )
+        check_groups(num_groups, groups)
+        shared = compression, sparse_as_dense, op, gradient_predivide_factor, process_set
+        passes = backward_passes_per_step, average_aggregated_gradients
+        options = Options(*shared, scale_local_gradients, *passes)
+        return _sessions.DistributedOptimizer(optimizer, name, use_locking, options)
     return _optimizer.DistributedOptimizer(
         optimizer,
         compression=compression,

@@ -1,6 +1,6 @@
 """Defines Horovod's collectives for TensorFlow, with their gradients.
 
-They work eagerly and in a tf.function. Each one blocks, so all ranks make them in the same order.
+They work eagerly and in graphs. In a graph they are asynchronous, and meet by their names.
 The arguments device_dense, device_sparse and ignore_name_scope have no effect.
 """
 
@@ -11,15 +11,39 @@ from typing import Any
 
 import numpy as np
 
-from .. import _job
-from .._basics import Average, Sum, operator_of
+from tersum import _library
+
+from .. import _elastic, _environment, _job
+from .._basics import OPERATORS, Adasum, Average, Sum, operator_of
 from .._bridges import without_autograph
-from .._bridges.tensorflow import on_host, rows_spec, same_spec, tf
-from .._host import calls
+from .._bridges.tensorflow import tf
 from .._host.options import Compression
+from .._operator import collectives, graphs, host
+from .._operator.collectives import Call
 from ..common.process_sets import global_process_set
 
 Tensors = list[Any]
+
+
+def _refusal(message: str) -> Any:
+    return tf.errors.InvalidArgumentError(None, None, message)
+
+
+def _id_of(process_set: Any) -> int:
+    if process_set.process_set_id is None:
+        raise _refusal(
+            f"{process_set} is not registered: pass it to hvd.init() or hvd.add_process_set()"
+        )
+    return int(process_set.process_set_id)
+
+
+def _has_sessions() -> bool:
+    """Returns whether a node runs only if a session is asked for something that needs it."""
+    return not tf.executing_eagerly() and not tf.inside_function()
+
+
+def _run(call: Call, tensors: Sequence[Any], name: str | None) -> Tensors:
+    return collectives.run(call, tensors, name).results if len(tensors) else []
 
 
 def differentiable(
@@ -47,14 +71,12 @@ def _compressed(
 def _allreduce(
     tensors: Tensors, op: int, scales: tuple[float, float], process_set: Any, name: str | None
 ) -> Tensors:
-    def run(*arrays: calls.Array) -> list[calls.Array]:
-        return calls.allreduce(arrays, op, process_set, name, scales=scales)
-
-    def forward(inputs: Tensors) -> tuple[Tensors, Any]:
-        results = on_host(run, inputs, list(map(same_spec, inputs)))
-        return results, lambda upstream: _allreduce(upstream, op, scales, process_set, None)
-
-    return differentiable(tensors, forward)
+    if op == Adasum:
+        return _run(Call("adasum", _id_of(process_set), scales=scales), tensors, name)
+    if op not in OPERATORS:
+        raise _refusal(f"unknown op {op}: use hvd.Average, Sum, Adasum, Min, Max or Product")
+    reduction = _library.OPERATORS[OPERATORS[op]]
+    return _run(Call("all_reduce", _id_of(process_set), reduction, scales), tensors, name)
 
 
 @without_autograph
@@ -73,7 +95,7 @@ def grouped_allreduce(
 ) -> Tensors:
     """Does allreduce() for several tensors at once."""
     reduction, scales = operator_of(op, average), (prescale_factor, postscale_factor)
-    results, size = list(tensors), process_set.size()
+    results = list(tensors)
     sparse = [i for i, tensor in enumerate(results) if isinstance(tensor, tf.IndexedSlices)]
     dense = [i for i, tensor in enumerate(results) if not isinstance(tensor, tf.IndexedSlices)]
     if sparse and (reduction not in (Average, Sum) or scales != (1, 1)):
@@ -85,7 +107,7 @@ def grouped_allreduce(
     gathered = grouped_allgather(parts, name, process_set=process_set)
     for index, values, indices in zip(sparse, gathered[::2], gathered[1::2]):
         if reduction == Average:
-            values = values / tf.cast(size, values.dtype)
+            values = values / tf.cast(size_op(_id_of(process_set)), values.dtype)
         results[index] = tf.IndexedSlices(values, indices, results[index].dense_shape)
     reduced = _compressed(
         compression,
@@ -127,26 +149,7 @@ def grouped_allgather(
     process_set: Any = global_process_set,
 ) -> Tensors:
     """Does allgather() for several tensors at once."""
-
-    def run(*arrays: calls.Array) -> list[calls.Array]:
-        results, own = calls.allgather(arrays, process_set, name), process_set.rank()
-        bounds = [(sum(rows[:own]), sum(rows[: own + 1])) for _, rows in results]
-        return [np.array(bounds, np.int64), *(result for result, _ in results)]
-
-    def forward(inputs: Tensors) -> tuple[Tensors, Any]:
-        specs = [tf.TensorSpec([len(inputs), 2], tf.int64), *map(rows_spec, inputs)]
-        bounds, *results = on_host(run, inputs, specs)
-
-        def backward(upstream: Tensors) -> Tensors:
-            averages = _allreduce(upstream, Average, (1, 1), process_set, None)
-            return [
-                tf.reshape(average[bounds[i, 0] : bounds[i, 1]], tf.shape(inputs[i]))
-                for i, average in enumerate(averages)
-            ]
-
-        return results, backward
-
-    return differentiable(tensors, forward)
+    return _run(Call("all_gather", _id_of(process_set)), tensors, name)
 
 
 @without_autograph
@@ -161,10 +164,7 @@ def allgather(
 
 
 def _broadcast(tensors: Tensors, root_rank: int, name: str | None, process_set: Any) -> Tensors:
-    def run(*arrays: calls.Array) -> list[calls.Array]:
-        return calls.broadcast(arrays, root_rank, process_set, name)
-
-    return on_host(run, tensors, list(map(same_spec, tensors))) if tensors else []
+    return _run(Call("broadcast", _id_of(process_set), int(root_rank)), tensors, name)
 
 
 @without_autograph
@@ -176,15 +176,7 @@ def broadcast(
     process_set: Any = global_process_set,
 ) -> Any:
     """Returns the tensor of `root_rank`, which is a rank of the whole job."""
-
-    def backward(upstream: Tensors) -> Any:
-        (average,) = _allreduce(upstream, Average, (1, 1), process_set, None)
-        return average if _job.rank() == root_rank else average * 0
-
-    def forward(inputs: Tensors) -> tuple[Tensors, Any]:
-        return _broadcast(inputs, root_rank, name, process_set), backward
-
-    return differentiable([tensor], forward)[0]
+    return _broadcast([tensor], root_rank, name, process_set)[0]
 
 
 @without_autograph
@@ -196,10 +188,12 @@ def broadcast_(
 ) -> Tensors:
     """Gives the variables the values that they have on `root_rank`, and returns these values."""
     variables = list(variables)
-    values = _broadcast(list(map(tf.convert_to_tensor, variables)), root_rank, name, process_set)
-    for variable, value in zip(variables, values):
-        variable.assign(value)
-    return values
+    values = _broadcast(variables, root_rank, name, process_set)
+    assigned = [variable.assign(value) for variable, value in zip(variables, values)]
+    if not _has_sessions():
+        return values
+    with tf.control_dependencies(assigned):
+        return [tf.identity(value) for value in values]
 
 
 @without_autograph
@@ -208,9 +202,23 @@ def broadcast_variables(
     root_rank: int,
     process_set: Any = global_process_set,
     inplace: bool = False,
-) -> None:
-    """Gives the variables the values that they have on `root_rank`. `inplace` has no effect."""
-    broadcast_(variables, root_rank, process_set=process_set)
+) -> Any:
+    """Gives the variables the values that they have on `root_rank`. `inplace` has no effect.
+
+    In a graph it returns the operation that does so.
+    """
+    values = broadcast_(variables, root_rank, process_set=process_set)
+    return None if tf.executing_eagerly() else tf.group(values)
+
+
+def broadcast_global_variables(root_rank: int) -> Any:
+    """Returns an operation that broadcasts all global variables of TensorFlow 1's graph."""
+    if tf.executing_eagerly():
+        raise RuntimeError(
+            "hvd.broadcast_global_variables() does not support eager execution, which has no "
+            "global variables: use hvd.broadcast_variables()"
+        )
+    return broadcast_variables(tf.compat.v1.global_variables(), root_rank)
 
 
 @without_autograph
@@ -225,37 +233,18 @@ def alltoall(
 
     Without `splits` all ranks get the same number, and it returns only the rows.
     """
-    counts = tf.cast([] if splits is None else splits, tf.int64)
-    received = []
-
-    def run(array: calls.Array, sent: calls.Array) -> list[calls.Array]:
-        result, rows = calls.alltoall(array, sent.tolist(), process_set, name)
-        return [result, np.array(rows, np.int32)]
-
-    def forward(inputs: Tensors) -> tuple[Tensors, Any]:
-        specs = [rows_spec(inputs[0]), tf.TensorSpec([process_set.size()], tf.int32)]
-        result, rows = on_host(run, [inputs[0], counts], specs)
-        received.append(rows)
-        return [result], lambda upstream: alltoall(upstream[0], rows, process_set=process_set)[0]
-
-    (result,) = differentiable([tensor], forward)
-    return result if splits is None else (result, received[0])
+    call = Call("all_to_all", _id_of(process_set), splits=() if splits is None else splits)
+    _, rows, (result,) = collectives.run(call, [tensor], name)
+    return result if splits is None else (result, tf.cast(rows[0], tf.int32))
 
 
 def _reducescatter(
     tensors: Tensors, op: int, scales: tuple[float, float], process_set: Any, name: str | None
 ) -> Tensors:
-    def run(*arrays: calls.Array) -> list[calls.Array]:
-        return calls.reducescatter(arrays, op, process_set, name, scales=scales)
-
-    def backward(upstream: Tensors) -> Tensors:
-        factor = scales[0] * scales[1] * (process_set.size() if op == Sum else 1)
-        return grouped_allgather([part * factor for part in upstream], process_set=process_set)
-
-    def forward(inputs: Tensors) -> tuple[Tensors, Any]:
-        return on_host(run, inputs, list(map(rows_spec, inputs))), backward
-
-    return differentiable(tensors, forward)
+    if op not in (Average, Sum):
+        raise _refusal("reducescatter takes op=hvd.Average or op=hvd.Sum")
+    reduction = _library.OPERATORS[OPERATORS[op]]
+    return _run(Call("reduce_scatter", _id_of(process_set), reduction, scales), tensors, name)
 
 
 @without_autograph
@@ -297,36 +286,58 @@ def join() -> Any:
 
     Meanwhile the others' all-reduces and steps go on, and this rank counts as zeros.
     """
-    spec = tf.TensorSpec([], tf.int32)
-    return on_host(lambda: [np.array(calls.join(), np.int32)], [], [spec])[0]
+    call = Call("join", 0, int(_environment.job_goes_on_without_joined()))
+    return tf.cast(collectives.run(call, [], "").ticket[2], tf.int32)
 
 
+def _fact(ask: Callable[[], int], name: str | None) -> Any:
+    """Returns a tensor. A graph asks in each run if there is no job yet, or if it may change."""
+    is_fixed = _job.is_initialized() and not _elastic.is_elastic()
+    if is_fixed or tf.executing_eagerly() or graphs.is_compiled() or graphs.is_saving():
+        return tf.constant(ask(), name=name)
+    (result,) = host.on_host(lambda: [np.array(ask())], [], [tf.TensorSpec([], tf.int32)])
+    return tf.identity(result, name)
+
+
+@without_autograph
 def size_op(process_set_id: int = 0, name: str | None = None) -> Any:
     """Returns the number of ranks of a process set, as a tensor."""
-    known = _job.job().sets.get(process_set_id)
-    if known is None:
-        raise ValueError(f"there is no process set {process_set_id}")
-    return tf.constant(len(known.ranks), name=name)
+
+    def ask() -> int:
+        known = _job.job().sets.get(process_set_id)
+        if known is None:
+            raise ValueError(f"there is no process set {process_set_id}")
+        return len(known.ranks)
+
+    return _fact(ask, name)
 
 
+@without_autograph
 def process_set_included_op(process_set_id: int = 0, name: str | None = None) -> Any:
     """Returns a tensor: 1 if this rank is in the set, 0 if not, -1 before init(), -2 without it."""
-    if not _job.is_initialized():
-        return tf.constant(-1, name=name)
-    known = _job.job().sets.get(process_set_id)
-    return tf.constant(-2 if known is None else int(_job.rank() in known.ranks), name=name)
+
+    def ask() -> int:
+        if not _job.is_initialized():
+            return -1
+        known = _job.job().sets.get(process_set_id)
+        return -2 if known is None else int(_job.rank() in known.ranks)
+
+    return _fact(ask, name)
 
 
+@without_autograph
 def local_size_op(name: str | None = None) -> Any:
     """Returns local_size() as a tensor."""
-    return tf.constant(_job.local_size(), name=name)
+    return _fact(_job.local_size, name)
 
 
+@without_autograph
 def rank_op(name: str | None = None) -> Any:
     """Returns rank() as a tensor."""
-    return tf.constant(_job.rank(), name=name)
+    return _fact(_job.rank, name)
 
 
+@without_autograph
 def local_rank_op(name: str | None = None) -> Any:
     """Returns local_rank() as a tensor."""
-    return tf.constant(_job.local_rank(), name=name)
+    return _fact(_job.local_rank, name)

@@ -1,0 +1,165 @@
+"""Calls functions of Python from a graph, with its tensors' memory and without blocking it."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import itertools
+import queue
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused-ignore]
+
+import tersum
+
+from .._host.calls import Array
+from . import graphs
+from .native import functions, operations
+
+HostFunction = Callable[..., Sequence[Array]]
+
+
+class _Input:
+    """Holds an input of a run, as long as any array shows its memory."""
+
+    def __init__(self, run: int, index: int) -> None:
+        facts = (ctypes.c_size_t * 256)()
+        tensor = functions.tersum_tf_input(run, index, facts)
+        if not tensor:
+            raise ValueError(f"input {index} has no value")
+        weakref.finalize(self, functions.tersum_tf_free, tensor).atexit = False  # type: ignore[misc, unused-ignore]
+        self._shape, self._bytes = facts[3 : 3 + facts[2]], facts[1]
+        data = facts[0], True  # It is read-only.
+        self.__array_interface__ = dict(shape=(self._bytes,), typestr="|u1", data=data, version=3)
+
+    def array(self, dtype: Any) -> Array:
+        if not self._bytes:
+            return np.empty(self._shape, dtype)
+        return np.asarray(self).view(dtype).reshape(self._shape)
+
+
+def error_of(error: BaseException) -> Any:
+    """Returns the error of TensorFlow that stands for an exception, as in Horovod's operators."""
+    is_invalid = isinstance(error, ValueError)
+    kind = tf.errors.InvalidArgumentError if is_invalid else tf.errors.UnknownError
+    if isinstance(error.__cause__, tersum.Mismatch):
+        kind = tf.errors.FailedPreconditionError
+    return kind(None, None, f"{type(error).__name__}: {error}")
+
+
+class _Node:
+    """What Python knows of a node."""
+
+    def __init__(
+        self, function: HostFunction, inputs: list[Any], outputs: list[Any], process_set: int | None
+    ) -> None:
+        self.process_set = process_set
+        self._function, self._inputs, self._outputs = function, inputs, outputs
+
+    def run(self, run: int) -> None:
+        """Calls the function for one run of the node, and ends that run."""
+        try:
+            arrays = [_Input(run, i).array(t.as_numpy_dtype) for i, t in enumerate(self._inputs)]
+            results = self._function(*arrays)
+            for index, dtype in enumerate(self._outputs):
+                _set_output(run, index, results[index], dtype)
+        except BaseException as error:
+            _fail(run, error)
+        else:
+            functions.tersum_tf_end(run, 0, None)
+
+
+def _set_output(run: int, index: int, result: Array, dtype: Any) -> None:
+    array = np.asarray(result, dtype.as_numpy_dtype, order="C")
+    described = dtype.as_datatype_enum, (ctypes.c_size_t * array.ndim)(*array.shape), array.ndim
+    if not functions.tersum_tf_set_output(run, index, array.ctypes.data, *described):
+        raise MemoryError(f"TensorFlow has no host memory for {array.nbytes} bytes")
+
+
+def _fail(run: int, error: BaseException) -> None:
+    failure = error_of(error)
+    functions.tersum_tf_end(run, failure.error_code, failure.message.encode(errors="replace"))
+
+
+_nodes: weakref.WeakValueDictionary[int, _Node] = weakref.WeakValueDictionary()
+_numbers = itertools.count()
+
+
+def _forever(step: Callable[[], None], name: str) -> None:
+    def loop() -> None:
+        while True:
+            step()
+
+    threading.Thread(target=loop, name=name, daemon=True).start()
+
+
+@functools.cache
+def _line(process_set: int) -> queue.SimpleQueue[Callable[[], None]]:
+    """Returns the queue of the thread that runs a process set's functions."""
+    runs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+    _forever(lambda: runs.get()(), f"tersum-set-{process_set}")
+    return runs
+
+
+def _dispatch() -> None:
+    number = ctypes.c_int()
+    handle = functions.tersum_tf_next(ctypes.byref(number))
+    node = _nodes.get(number.value)
+    if node is None:
+        _fail(handle, ValueError("another process has built this graph: build it in this one"))
+    elif node.process_set is None:
+        node.run(handle)
+    else:
+        _line(node.process_set).put(functools.partial(node.run, handle))
+
+
+@functools.cache
+def _start_dispatching() -> None:
+    _forever(_dispatch, "tersum-nodes")
+
+
+def on_host(
+    function: HostFunction,
+    inputs: Sequence[Any],
+    outputs: Sequence[Any],
+    process_set: int | None = None,
+    turn: graphs.Key | None = None,
+) -> list[Any]:
+    """Adds a node to the graph that calls `function` with its inputs as read-only arrays.
+
+    outputs: a tf.TensorSpec for each array that the function returns, and at least one.
+    process_set: the one in whose thread the function runs. Without it, it must not block.
+    turn: the key of a function that communicates. All ranks of the set run such functions in the
+        same order. That takes a barrier before each, unless it gets the number 0.
+    """
+    graphs.refuse_xla()
+    if graphs.is_saving():
+        return graphs.stand_ins(list(outputs))
+    _start_dispatching()
+    tensors = [tf.convert_to_tensor(tensor) for tensor in inputs]
+    dtypes, number = [spec.dtype for spec in outputs], next(_numbers)
+    _nodes[number] = node = _Node(function, [t.dtype for t in tensors], dtypes, process_set)
+    graphs.keep(node)
+    if turn is not None and graphs.is_backward():
+        turn = turn._replace(name=f"{turn.name} in a backward function")
+    with tf.device("/CPU:0"):
+        results: list[Any] = operations.tersum_host_call(
+            graphs.number(turn) if turn else 0,
+            tensors,
+            call=turn.name if turn else "",
+            function=number,
+            process_set=process_set or 0,
+            Tout=dtypes,
+        )
+    for result, spec in zip(results, outputs):
+        result.set_shape(spec.shape)
+    if process_set is None:
+        graphs.run_independently(results[0].op)
+    return results
+
+
+tf.no_gradient("TersumHostCall")

@@ -1,0 +1,122 @@
+"""Programs for tf.compat.v1, on two ranks. Their sessions have one inter-op thread."""
+
+import horovod.tensorflow as hvd
+import numpy as np
+import pytest
+import tensorflow.compat.v1 as tf
+from keras_support import BATCH, RANK, STEPS, assert_same_on_all_ranks, data
+
+CONFIG = tf.ConfigProto(inter_op_parallelism_threads=1, use_per_session_threads=True)
+
+
+@pytest.fixture(autouse=True)
+def graph():
+    with tf.Graph().as_default():
+        yield
+
+
+@pytest.fixture
+def old_control_flow():
+    tf.disable_control_flow_v2()
+    yield
+    tf.enable_control_flow_v2()
+
+
+def trained(train, samples, batch, seed=0, is_resource=True, hooks=()):
+    """Returns the weights and the global step. train(loss, step) gives the training operation."""
+    random = np.random.default_rng(seed)
+    with tf.Graph().as_default():
+        table, kernel, unused = (
+            tf.Variable(random.normal(size=shape).astype("float32"), use_resource=is_resource)
+            for shape in ([20, 4], [4, 1], [2])
+        )
+        x, y = tf.placeholder(tf.int32, [None, 3]), tf.placeholder(tf.float32, [None, 1])
+        loss = tf.reduce_mean((tf.reduce_sum(tf.gather(table, x), 1) @ kernel - y) ** 2)
+        step = tf.train.get_or_create_global_step()
+        operation = train(loss, step)
+        with tf.train.MonitoredTrainingSession(hooks=list(hooks), config=CONFIG) as session:
+            for start in range(0, len(samples[0]), batch):
+                parts = [part[start : start + batch] for part in samples]
+                session.run(operation, dict(zip((x, y), parts)))
+            *weights, count = session.run([table, kernel, unused, step])
+    return np.concatenate([weight.ravel() for weight in weights]), count
+
+
+@pytest.mark.parametrize(("passes", "is_resource"), [(1, True), (2, True), (1, False), (2, False)])
+def test_a_session_trains_like_one_process(passes, is_resource, request):
+    if not is_resource:
+        request.getfixturevalue("old_control_flow")
+
+    def distributed(loss, step):
+        return hvd.DistributedOptimizer(
+            tf.train.MomentumOptimizer(0.01, 0.9),
+            backward_passes_per_step=passes,
+            average_aggregated_gradients=True,
+        ).minimize(loss, step)
+
+    hooks = [hvd.BroadcastGlobalVariablesHook(0)]
+    weights, count = trained(distributed, data(RANK, True), BATCH, RANK, is_resource, hooks)
+    plain = tf.train.MomentumOptimizer(0.01, 0.9).minimize
+    expected, _ = trained(plain, data(None, True), 2 * BATCH * passes)
+    assert_same_on_all_ranks(weights)
+    np.testing.assert_allclose(weights, expected, atol=1e-5)
+    assert count == STEPS
+
+
+def test_gradients_that_the_program_computes_are_averaged():
+    variable = tf.Variable(0.0)
+    optimizer = hvd.DistributedOptimizer(tf.train.GradientDescentOptimizer(1.0))
+    train = optimizer.apply_gradients(zip(tf.gradients(variable * RANK, [variable]), [variable]))
+    with tf.Session(config=CONFIG) as session:
+        session.run(variable.initializer)
+        session.run(train)
+        assert session.run(variable) == -0.5
+
+
+def test_two_optimizers_run_together_or_apart():
+    variables, gradients = [tf.Variable(0.0), tf.Variable(0.0)], []
+    for index, variable in enumerate(variables):
+        square = tf.random.uniform([500, 500] if index == RANK else [1, 1])
+        factor = 100.0**index + 0 * tf.reduce_sum(square @ square)
+        optimizer = hvd.DistributedOptimizer(tf.train.GradientDescentOptimizer(1.0))
+        gradients.append(optimizer.compute_gradients(variable * factor, [variable])[0][0])
+    with tf.Session(config=CONFIG) as session:
+        session.run(tf.global_variables_initializer())
+        for _ in range(3):
+            assert session.run(gradients) == [1, 100]
+        assert session.run(gradients[1]) == 100
+
+
+def test_a_session_broadcasts_and_knows_the_job():
+    variable = tf.Variable(float(RANK))
+    with tf.Session(config=CONFIG) as session:
+        session.run(variable.initializer)
+        session.run(hvd.broadcast_global_variables(1))
+        assert session.run([variable, hvd.size_op(), hvd.rank_op()]) == [1, 2, RANK]
+        assert hvd.broadcast_object({"rank": RANK}, 1, session) == {"rank": 1}
+        assert hvd.broadcast_object_fn(0, session)(RANK) == 0
+
+
+def test_a_graph_may_be_built_before_the_job_starts():
+    hvd.shutdown()
+    results = [hvd.size_op(), hvd.allreduce(tf.cast(hvd.rank_op(), tf.float32))]
+    hvd.init()
+    with tf.Session(config=CONFIG) as session:
+        assert session.run(results) == [2, 0.5]
+
+
+def test_a_session_runs_calls_in_different_orders_and_in_functions():
+    double = tf.function(lambda x: hvd.allreduce(x, op=hvd.Sum))
+    numbers = range(20)[:: 1 - 2 * RANK]
+    results = {n: hvd.allreduce(float(n), name=f"part_{n}") for n in numbers}
+    results.update({n: double(tf.constant(n / 2)) for n in (20, 21)})
+    with tf.Session(config=CONFIG) as session:
+        assert session.run(results) == {n: n for n in range(22)}
+
+
+def test_the_iterations_of_an_old_loop_do_not_mix(old_control_flow):
+    x = tf.range(12.0)
+    results = tf.map_fn(hvd.allreduce, x + 2 * RANK, parallel_iterations=10)
+    gradients = tf.gradients(results * tf.range(12.0), x)[0]
+    with tf.Session() as session:
+        np.testing.assert_equal(session.run([results - 1, gradients]), [np.arange(12)] * 2)
