@@ -18,7 +18,7 @@ from keras_support import (
     flat,
     keras,
     make_model,
-    only_keras_3,
+    only_new_keras,
     only_tensorflow,
 )
 
@@ -87,7 +87,7 @@ def test_the_rank_that_has_loaded_hands_out_residuals_momentum_and_their_scale(f
     assert_trained_like(resumed, model, 1e-6)
 
 
-@only_keras_3
+@only_new_keras
 def test_a_live_model_returns_to_the_shards_that_each_rank_has_saved(tmp_path):
     model = compiled()
     fit(model)
@@ -155,7 +155,7 @@ def test_only_a_state_gets_an_entry_and_plain_keras_ignores_it(tmp_path):
     barrier()
 
 
-@only_keras_3
+@only_new_keras
 def test_a_file_of_release_1_7_opens():
     model = hvd.load_model(STORED / "1.7.0.keras", compression=FEEDBACK)
     assert int(model.optimizer.iterations.numpy()) == 6

@@ -22,6 +22,7 @@ from keras_support import (
     keras,
     make_model,
     only_keras_3,
+    only_new_keras,
     only_tensorflow,
     only_tf_keras,
     trained_alone,
@@ -152,7 +153,7 @@ def test_residuals_follow_the_loss_scale():
     assert_trained_like(scaled, trained(lambda inner: inner), 1e-6)
 
 
-@only_keras_3
+@only_new_keras
 def test_several_optimizers_in_one_are_averaged_or_refused():
     def several(wrap=lambda optimizer: optimizer):
         kinds = {".*bias": wrap(optimizers.SGD(0.3))}
@@ -384,7 +385,7 @@ def test_the_variables_choose_the_compressor_by_name():
     assert counters["sent_bytes"] / counters["dense_bytes"] == pytest.approx(0.5, abs=0.03)
 
 
-@only_keras_3
+@only_new_keras
 def test_a_preset_sends_8_bits_for_muon_and_a_spec_stays():
     def sent_bytes(spec):
         model, compression = make_model(), hvd.Compression.spec(spec)

@@ -17,6 +17,9 @@ hvd.init()
 RANK = hvd.rank()
 
 only_keras_3 = pytest.mark.skipif(not IS_KERAS_3, reason="tf-keras has no such thing")
+only_new_keras = pytest.mark.skipif(
+    not hasattr(keras.optimizers, "MultiOptimizer"), reason="this Keras is too old for it"
+)
 only_tf_keras = pytest.mark.skipif(IS_KERAS_3, reason="Keras 3 has no such thing")
 only_tensorflow = pytest.mark.skipif(BACKEND != "tensorflow", reason="it is of TensorFlow")
 
