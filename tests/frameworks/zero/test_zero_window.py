@@ -313,20 +313,29 @@ def room_of_rank(hosts, room, backend, place, device):
 
 
 def ranks_wait_alike_with_unequal_room_and_timing():
-    """Rank 0 is told that nothing arrives early, and rank 1 would have room for everything."""
+    """Rank 0 is told that nothing arrives early, and rank 1 would have room for everything.
+
+    The end of the pass is left out. There each rank waits for all sums that it has yet to take.
+    """
     engine = engine_of(Factors(layers=48), 2, LEAN, {"reduce_bucket_size": 2 * SIZE})
     with mock.patch.object(Hosts, "room", functools.partialmethod(room_of_rank, Hosts.room)):
         train(engine, range(1))
-    points, collect, has_arrived = [], WaitingWindow._collect, PieceSums.has_arrived
+    points, has_arrived = [], PieceSums.has_arrived
+    collect, finish = WaitingWindow._collect, WaitingWindow.finish
 
     def watched(window, takes_all, **options):
         collect(window, takes_all, **options)
         points.append((window.room, window._bytes, [one.buckets for one in window._groups]))
 
+    def finished(window):
+        in_the_pass = len(points)
+        finish(window)
+        del points[in_the_pass:]
+
     def arrived(sums, name):
         return dist.get_rank() > 0 and has_arrived(sums, name)
 
-    with mock.patch.object(WaitingWindow, "_collect", watched):
+    with mock.patch.multiple(WaitingWindow, _collect=watched, finish=finished):
         with mock.patch.object(PieceSums, "has_arrived", arrived):
             train(engine, range(1))
     everyone = [None] * dist.get_world_size()
