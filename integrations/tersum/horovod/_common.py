@@ -16,8 +16,7 @@ from ._basics import (
     mpi_threads_supported,
     shutdown,
 )
-from ._host.calls import allgather_object, broadcast_object
-from ._host.options import Compression
+from ._compression import Compression
 from ._job import (
     cross_rank,
     cross_size,
@@ -28,6 +27,7 @@ from ._job import (
     rank,
     size,
 )
+from ._objects import allgather_object, broadcast_object
 from ._timeline import start_timeline, stop_timeline
 from .common.process_sets import ProcessSet, add_process_set, global_process_set, remove_process_set
 from .common.util import (

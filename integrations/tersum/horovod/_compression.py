@@ -1,7 +1,8 @@
-"""Defines the values of Horovod's argument `compression` that need no framework."""
+"""Defines the values of Horovod's argument `compression`, for all frameworks."""
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 
@@ -45,3 +46,36 @@ class Spec(NoneCompressor):
             f'Compression.spec("{self.text}") is for DistributedOptimizer: single operations take '
             "Compression.none or Compression.fp16"
         )
+
+
+def _cast(tensor: Any, dtype: Any) -> Any:
+    """Returns a tensor of PyTorch, NumPy or TensorFlow with another dtype, or its name."""
+    if hasattr(tensor, "half"):
+        return tensor.half() if dtype == "float16" else tensor.to(dtype)
+    if hasattr(tensor, "astype"):
+        return tensor.astype(dtype)
+    return sys.modules["tensorflow"].cast(tensor, dtype)
+
+
+class FP16Compressor(Compressor):
+    """Sends floats with 16 bits."""
+
+    @staticmethod
+    def compress(tensor: Any) -> tuple[Any, Any]:
+        return _cast(tensor, "float16") if "float" in str(tensor.dtype) else tensor, tensor.dtype
+
+    @staticmethod
+    def decompress(tensor: Any, ctx: Any) -> Any:
+        return _cast(tensor, ctx)
+
+
+class Compression:
+    """The values of the argument `compression`: `none`, `fp16`, or the result of spec()."""
+
+    none = NoneCompressor
+    fp16 = FP16Compressor
+
+    @staticmethod
+    def spec(text: str) -> Spec:
+        """Returns one of Tersum's compressors, such as "preset:lean", for an optimizer or tape."""
+        return Spec(text)

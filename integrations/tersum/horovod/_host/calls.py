@@ -1,4 +1,4 @@
-"""Implements Horovod's collectives on NumPy arrays and on objects. All of them block."""
+"""Implements Horovod's collectives on NumPy arrays. All of them block."""
 
 from __future__ import annotations
 
@@ -14,11 +14,6 @@ from tersum import _library
 from .. import _job, _timeline
 from .._basics import OPERATORS, Adasum, Average, Sum, guarded
 from ..common.process_sets import global_process_set
-
-try:  # It also knows the functions and classes of the main program.
-    import cloudpickle as pickle  # type: ignore[import-not-found, import-untyped, unused-ignore]
-except ImportError:
-    import pickle  # type: ignore[no-redef, unused-ignore]
 
 Array = NDArray[Any]
 
@@ -132,31 +127,3 @@ def sent_bytes(process_set: Any) -> int:
     return int(
         _library.get("named_sent_bytes", _job.process_set(process_set)._handle, ctypes.c_uint64)
     )
-
-
-def _pickled(value: Any) -> Array:
-    return np.frombuffer(pickle.dumps(value), np.uint8)
-
-
-def allgather_object(
-    obj: Any, session: Any = None, name: str | None = None, process_set: Any = global_process_set
-) -> list[Any]:
-    """Returns the objects of all ranks. They must be picklable. `session` has no effect."""
-    ((data, lengths),) = allgather([_pickled(obj)], process_set, name)
-    return [pickle.loads(part.tobytes()) for part in np.split(data, np.cumsum(lengths)[:-1])]
-
-
-def broadcast_object(
-    obj: Any,
-    root_rank: int = 0,
-    session: Any = None,
-    name: str | None = None,
-    process_set: Any = global_process_set,
-) -> Any:
-    """Returns the object of `root_rank`, which must be picklable. `session` has no effect."""
-    is_root = _job.rank() == root_rank
-    data = _pickled(obj if is_root else None)
-    (length,) = broadcast([np.array(len(data))], root_rank, process_set, name)
-    buffer = data if is_root else np.empty(length, np.uint8)
-    (data,) = broadcast([buffer], root_rank, process_set, name)
-    return obj if is_root else pickle.loads(data.tobytes())

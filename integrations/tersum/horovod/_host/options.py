@@ -6,39 +6,8 @@ import dataclasses
 import warnings
 from typing import Any
 
-import numpy as np
-
 from .._basics import OPERATORS, Adasum, Average, Sum
-from .._compression import Compressor, NoneCompressor, Spec
-
-
-class FP16Compressor(Compressor):
-    """Sends floats with 16 bits. It takes TensorFlow's tensors and NumPy's arrays."""
-
-    @staticmethod
-    def compress(tensor: Any) -> tuple[Any, Any]:
-        is_float = "float" in tensor.dtype.name
-        return FP16Compressor.decompress(tensor, "float16") if is_float else tensor, tensor.dtype
-
-    @staticmethod
-    def decompress(tensor: Any, ctx: Any) -> Any:
-        if isinstance(tensor, np.ndarray):
-            return tensor.astype(ctx)
-        import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused-ignore]
-
-        return tf.cast(tensor, ctx)
-
-
-class Compression:
-    """The values of the argument `compression`: `none`, `fp16`, or the result of spec()."""
-
-    none = NoneCompressor
-    fp16 = FP16Compressor
-
-    @staticmethod
-    def spec(text: str) -> Spec:
-        """Returns one of Tersum's compressors, such as "preset:lean", for an optimizer or tape."""
-        return Spec(text)
+from .._compression import FP16Compressor, NoneCompressor, Spec
 
 
 @dataclasses.dataclass(frozen=True)

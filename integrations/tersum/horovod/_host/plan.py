@@ -20,10 +20,12 @@ from tersum._exchange.fetch import hand_out
 
 from .. import _job, _timeline
 from .._basics import Sum, at_end
+from .._compression import FP16Compressor
+from .._objects import allgather_object, broadcast_object
 from . import calls
 from .calls import Array
 from .checkpoints import Saved
-from .options import FP16Compressor, Options
+from .options import Options
 from .replicas import Replicas
 from .sources import Source, is_finite
 
@@ -87,7 +89,7 @@ class Plan:
             return
         reserved = [self._reserved.get(source) for source in new], set(self._reserved.values())
         own = set(self._names.values()), [s.name for s in new], secrets.token_hex(8), reserved
-        answers = calls.allgather_object(own, process_set=self._options.process_set)
+        answers = allgather_object(own, process_set=self._options.process_set)
         # Ranks free dropped variables at different times, and may name their variables differently.
         alive = set.intersection(*(answer[0] for answer in answers))
         _, new_names, self._identity, _ = answers[0]
@@ -174,7 +176,7 @@ class Plan:
         staying = [{n for s, n in p._names.items() if s not in own} for p in (*self._earlier, self)]
         first = [i for i, source in enumerate(sources) if source in own] if len(loaded) > 1 else []
         common = saved.planned, saved.scale, saved.velocities, staying, first
-        planned, scale, velocities, staying, first = calls.broadcast_object(
+        planned, scale, velocities, staying, first = broadcast_object(
             common, members.ranks[holder], process_set=process_set
         )
         self._leave_behind(staying)

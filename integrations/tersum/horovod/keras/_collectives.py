@@ -9,8 +9,8 @@ import numpy as np
 
 from .._basics import Average, operator_of
 from .._bridges import without_autograph
+from .._compression import Compression
 from .._host import calls
-from .._host.options import Compression
 from ..common.process_sets import global_process_set
 from ._backend import keras, to_numpy, wait_for_steps
 

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 
 from .. import _job
-from .._compression import Spec
+from .._compression import Compression, Spec
 from .._host import checkpoints
-from .._host.options import Compression, Options
+from .._host.options import Options
 from .._host.reducer import Reducer
 from .._host.sources import known_source, source_of
 from ..common.process_sets import global_process_set

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from .._basics import Average, Sum
-from .._host.options import Compression, Options, check_groups
+from .._compression import Compression
+from .._host.options import Options, check_groups
 from .._host.reducer import Reducer
 from ..common.process_sets import global_process_set
 from . import _patches

@@ -10,9 +10,9 @@ import numpy as np
 
 from .. import _job
 from .._basics import not_built
-from .._host import calls
 from .._host.replicas import coming_broadcasts
 from .._host.sources import source_of
+from .._objects import allgather_object
 from ..common.process_sets import global_process_set
 from ._backend import keras, to_numpy, wait_for_steps, weights_of
 from ._collectives import broadcast_variables
@@ -104,7 +104,7 @@ class BroadcastGlobalVariablesCallback(_Callback):
 
     def _gathered(self, value: Any) -> list[Any]:
         wait_for_steps()
-        return calls.allgather_object(value, process_set=self.process_set)
+        return allgather_object(value, process_set=self.process_set)
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Broadcasts what exists on all ranks, so that the first step has the same weights."""
@@ -178,7 +178,7 @@ class MetricAverageCallback(_Callback):
         arrays = {name: to_numpy(value) for name, value in (logs or {}).items()}
         own = {name: array for name, array in arrays.items() if array.dtype.kind in "iuf"}
         wait_for_steps()
-        answers = calls.allgather_object(own, process_set=self.process_set)
+        answers = allgather_object(own, process_set=self.process_set)
         for name in own:
             mean = np.mean([answer[name] for answer in answers if name in answer], 0, np.float64)
             logs[name] = mean if mean.ndim else float(mean)

@@ -6,7 +6,7 @@ import copy
 from typing import Any
 
 from .._basics import not_built
-from .._host.calls import broadcast_object
+from .._objects import broadcast_object
 from ._backend import to_numpy
 from ._collectives import broadcast_variables
 from .callbacks import state_of

@@ -8,7 +8,8 @@ from .._basics import Adasum, Average
 from .._bridges import LOSS_SCALE, without_autograph
 from .._bridges import tensorflow as bridge
 from .._bridges.tensorflow import tf
-from .._host.options import Compression, Options, check_groups
+from .._compression import Compression
+from .._host.options import Options, check_groups
 from .._host.reducer import Reducer
 from .._host.sources import known_source, source_of
 from ..common.process_sets import global_process_set

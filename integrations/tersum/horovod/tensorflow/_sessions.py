@@ -9,10 +9,10 @@ from typing import Any
 from .._bridges import tensorflow as bridge
 from .._bridges import without_autograph
 from .._bridges.tensorflow import tf
-from .._host.calls import broadcast_object
 from .._host.options import Options
 from .._host.reducer import Reducer
 from .._host.sources import Source, source_of
+from .._objects import broadcast_object
 from ..common.process_sets import global_process_set
 from .mpi_ops import broadcast_global_variables
 

@@ -1,5 +1,4 @@
 """Has the classes for the argument `compression`, where programs for Horovod import them."""
 
 # ruff: noqa: F401
-from .._compression import Compressor, NoneCompressor
-from .._host.options import Compression, FP16Compressor
+from .._compression import Compression, Compressor, FP16Compressor, NoneCompressor

@@ -17,7 +17,7 @@ from .. import _elastic, _environment, _job
 from .._basics import OPERATORS, Adasum, Average, Sum, operator_of
 from .._bridges import without_autograph
 from .._bridges.tensorflow import tf
-from .._host.options import Compression
+from .._compression import Compression
 from .._operator import collectives, graphs, host
 from .._operator.collectives import Call
 from ..common.process_sets import global_process_set

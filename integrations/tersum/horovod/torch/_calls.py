@@ -2,8 +2,6 @@
 
 import ctypes
 import itertools
-import time
-import weakref
 
 import torch
 
@@ -11,7 +9,7 @@ import tersum
 from tersum._library import DTYPES
 
 from .. import _job, _timeline
-from .._basics import guarded
+from .._basics import guarded, wait, while_waiting
 from ..common.exceptions import HorovodInternalError
 from ..._devices import check_device
 
@@ -19,7 +17,6 @@ _DTYPES = {getattr(torch, name): number for name, number in DTYPES.items() if ha
 
 _handles = {}  # of calls whose result has not been taken
 _next_handle = itertools.count()
-while_waiting = weakref.WeakSet()  # each has advance(): it holds gradients that another rank may be waiting for
 
 
 class Call:
@@ -47,19 +44,6 @@ def poll(handle):
     if call is None:
         raise ValueError(f"there is no handle {handle}: its result has been taken already")
     return call.work.done
-
-
-def _advance():
-    for step in list(while_waiting):
-        step.advance()
-
-
-def wait(work):
-    """Blocks until a Work has ended, and raises its error."""
-    while while_waiting and not work.done:
-        _advance()
-        time.sleep(0.0002)
-    work.wait()
 
 
 def synchronize(handle):

@@ -23,6 +23,7 @@ from tersum._tensors import (
 
 from ... import _devices
 from .. import _job, _timeline
+from .._basics import wait, while_waiting
 from ..common.exceptions import HorovodInternalError
 from . import _calls
 from ._state import Group, ReducerState
@@ -107,7 +108,7 @@ class Step:
             fits = self._exchanges.is_current() and reducer.layout == self._layout
             flags = [True, fits, *self._exchanges.undo_flags()]
             self._opening = _FlagSum(f"{key}.opening", [flags], reducer.process_set)
-            _calls.while_waiting.add(self)
+            while_waiting.add(self)
 
     # ---- during the backward pass ----
 
@@ -155,7 +156,7 @@ class Step:
             return
         try:
             if self._opening is not None and self._opening.is_done():
-                _calls.while_waiting.discard(self)
+                while_waiting.discard(self)
                 if (sums := self._opening.wait()[0])[1] == self._size:
                     if not self._is_opened:
                         self._is_opened = True
@@ -298,7 +299,7 @@ class Step:
         hvd.shutdown() was called.
         """
         reducer = self._reducer
-        _calls.while_waiting.discard(self)
+        while_waiting.discard(self)
         if not _job.is_initialized() or self.job is not _job.job():
             raise HorovodInternalError("hvd.shutdown() was called while gradients were in flight")
         dropped = self._release()
@@ -435,7 +436,7 @@ class Step:
         The CPU thread waits, not a CUDA stream, because CUDA loads no kernel while a stream waits.
         """
         for work in self._works.values():
-            _calls.wait(work)
+            wait(work)
         if self._works:
             results = {parameter: self._packed[parameter].tensor for parameter in self._works}
             self._exchanges.commit(results)
@@ -481,7 +482,7 @@ class Step:
 
         If any gradient was submitted to an exchange, it frees the exchanges and their residuals.
         """
-        _calls.while_waiting.discard(self)
+        while_waiting.discard(self)
         for gradient in self._guarded.values():
             release(gradient)
         if self._works:

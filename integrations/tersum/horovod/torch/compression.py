@@ -1,27 +1,4 @@
-"""Compression of gradients."""
+"""Has the classes for the argument `compression`, where programs for Horovod import them."""
 
-from .._compression import Compressor, NoneCompressor, Spec
-
-
-class FP16Compressor(Compressor):
-    """Floats as 16-bit ones."""
-
-    @staticmethod
-    def compress(tensor):
-        return (tensor.half() if tensor.is_floating_point() else tensor), tensor.dtype
-
-    @staticmethod
-    def decompress(tensor, ctx):
-        return tensor.to(ctx)
-
-
-class Compression:
-    """Values of the argument `compression`."""
-
-    none = NoneCompressor
-    fp16 = FP16Compressor
-
-    @staticmethod
-    def spec(text):
-        """A compressor of Tersum, as "topk:ratio=0.01+ef"; docs/reference/compressors.md lists them."""
-        return Spec(text)
+# ruff: noqa: F401
+from .._compression import Compression, Compressor, FP16Compressor, NoneCompressor, Spec

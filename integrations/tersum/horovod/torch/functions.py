@@ -1,19 +1,13 @@
 """The same parameters, optimizer and objects on all ranks."""
 
-import io
-
 import torch
 
 from tersum._tensors import as_real, store
 
+from .. import _objects
 from ._checkpoints import RESIDUALS, residuals_of
 from ._cleared import broadcasting
-from .mpi_ops import allgather, broadcast_, broadcast_async_, global_process_set, rank, synchronize
-
-try:
-    import cloudpickle as pickle  # knows functions and classes of the main program, too
-except ImportError:
-    import pickle
+from .mpi_ops import broadcast_async_, global_process_set, rank, synchronize
 
 
 @broadcasting()
@@ -91,31 +85,11 @@ def broadcast_optimizer_state(optimizer, root_rank, model=None):
     broadcast_parameters([(f"{key}.{number}", value) for (number, key), value in tensors.items()], root_rank)
 
 
-def _to_tensor(obj):
-    stream = io.BytesIO()
-    pickle.dump(obj, stream)
-    return torch.frombuffer(bytearray(stream.getvalue()), dtype=torch.uint8)
-
-
-def _from_tensor(tensor):
-    return pickle.loads(tensor.numpy().tobytes())
-
-
 def broadcast_object(obj, root_rank=0, name=None, process_set=global_process_set):
     """The object of rank `root_rank`, on all ranks. It must be one that can be pickled."""
-    name = name or type(obj).__name__
-    is_root = rank() == root_rank
-    data = _to_tensor(obj) if is_root else None
-    length = broadcast_(torch.tensor([len(data) if is_root else 0]), root_rank, f"{name}.sz", process_set)
-    if not is_root:
-        data = torch.empty(length.item(), dtype=torch.uint8)
-    broadcast_(data, root_rank, f"{name}.t", process_set)
-    return obj if is_root else _from_tensor(data)
+    return _objects.broadcast_object(obj, root_rank, name=name, process_set=process_set)
 
 
 def allgather_object(obj, name=None):
     """The objects of all ranks, as a list."""
-    name = name or type(obj).__name__
-    data = _to_tensor(obj)
-    lengths = allgather(torch.tensor([len(data)]), f"{name}.sz")
-    return [_from_tensor(part) for part in allgather(data, f"{name}.t").split(lengths.tolist())]
+    return _objects.allgather_object(obj, name=name)
