@@ -27,6 +27,7 @@ from keras_support import (
     only_tf_keras,
     trained_alone,
 )
+from tersum.horovod.keras import _patches
 
 optimizers = keras.optimizers
 LossScaleOptimizer = keras.mixed_precision.LossScaleOptimizer
@@ -323,11 +324,12 @@ def test_xla_is_refused_if_it_is_asked_for():
 def test_xla_is_turned_off_if_keras_chooses_it(monkeypatch, capfd):
     model = make_model()
     monkeypatch.setattr(keras.Model, "_resolve_auto_jit_compile", lambda _: True)  # as on a GPU
+    _patches._say_that_xla_is_off.cache_clear()  # An earlier case may have caused the line.
     for _ in range(2):
         model.compile(hvd.DistributedOptimizer(optimizers.SGD(0.1)), "mse")
-    assert capfd.readouterr().err.count("XLA is turned off") == (RANK == 0)
     fit(model)
     assert_same_on_all_ranks(flat(model))
+    assert capfd.readouterr().err.count("XLA is turned off") == (RANK == 0)
 
 
 def test_the_rate_warms_up_and_follows_its_schedule_with_corrected_momentum():
