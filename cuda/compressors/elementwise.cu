@@ -3,6 +3,7 @@
 #include <cuda_bf16.h>
 
 #include <string>
+#include <type_traits>
 
 #include "cuda/compressors/codec.cuh"
 #include "cuda/core/algorithms.cuh"
@@ -74,6 +75,52 @@ void run_outer_pass(StreamView stream, const compressors::OuterStep& step, void*
                  OuterPass<T>{step, static_cast<T*>(parameter)});
 }
 
+/// The type in which elements of type T are multiplied and added.
+template <class T>
+using Wide = std::conditional_t<std::is_same_v<T, double>, double, float>;
+
+template <class T>
+struct SubtractMomentum {
+  T *values, *next;
+  const T* last;
+  Wide<T> momentum;
+
+  __device__ void operator()(std::size_t i) const {
+    const T value = next[i] = values[i];
+    values[i] =
+        static_cast<T>(static_cast<Wide<T>>(value) - momentum * static_cast<Wide<T>>(last[i]));
+  }
+};
+
+template <class T>
+struct Multiply {
+  T* values;
+  Wide<T> factor;
+
+  __device__ void operator()(std::size_t i) const {
+    values[i] = static_cast<T>(static_cast<Wide<T>>(values[i]) * factor);
+  }
+};
+
+struct CopyHalfIf {
+  const std::uint32_t* condition;
+  std::uint16_t* to;
+  const std::uint16_t* from;
+
+  __device__ void operator()(std::size_t i) const {
+    if (*condition != 0) to[i] = from[i];
+  }
+};
+
+/// Calls `function` with `values` as a pointer to the elements of a floating dtype.
+template <class Function>
+void with_elements(void* values, DType dtype, Function function) {
+  if (dtype == DType::Float16) return function(static_cast<__half*>(values));
+  if (dtype == DType::BFloat16) return function(static_cast<__nv_bfloat16*>(values));
+  if (dtype == DType::Float64) return function(static_cast<double*>(values));
+  function(static_cast<float*>(values));
+}
+
 __global__ void stand_for_elementwise() {}
 
 }  // namespace
@@ -108,6 +155,28 @@ void run_outer_step(StreamView stream, const compressors::OuterStep& step, void*
   if (dtype == DType::Float16) return run_outer_pass<__half>(stream, step, parameter);
   if (dtype == DType::BFloat16) return run_outer_pass<__nv_bfloat16>(stream, step, parameter);
   run_outer_pass<float>(stream, step, parameter);
+}
+
+void subtract_momentum(StreamView stream, void* values, std::size_t count, DType dtype,
+                       double momentum, const void* last, void* next) {
+  with_elements(values, dtype, [&]<class T>(T* typed) {
+    for_each_index(stream, count,
+                   SubtractMomentum<T>{typed, static_cast<T*>(next), static_cast<const T*>(last),
+                                       static_cast<Wide<T>>(momentum)});
+  });
+}
+
+void multiply(StreamView stream, void* values, std::size_t count, DType dtype, double factor) {
+  with_elements(values, dtype, [&]<class T>(T* typed) {
+    for_each_index(stream, count, Multiply<T>{typed, static_cast<Wide<T>>(factor)});
+  });
+}
+
+void copy_halves_if(StreamView stream, const std::uint32_t* condition, void* to, const void* from,
+                    std::size_t count) {
+  for_each_index(stream, count,
+                 CopyHalfIf{condition, static_cast<std::uint16_t*>(to),
+                            static_cast<const std::uint16_t*>(from)});
 }
 
 void load_elementwise() {

@@ -34,6 +34,18 @@ void add_sender(StreamView stream, float* values, float* sums, float* senders, s
 void run_outer_step(StreamView stream, const compressors::OuterStep& step, void* parameter,
                     DType dtype);
 
+/// next[i] = values[i], and then values[i] -= momentum * last[i], for [count] of a floating dtype.
+/// It rounds as the CPU does, and so does multiply().
+void subtract_momentum(StreamView stream, void* values, std::size_t count, DType dtype,
+                       double momentum, const void* last, void* next);
+
+/// values[i] *= factor for [count] of a floating dtype.
+void multiply(StreamView stream, void* values, std::size_t count, DType dtype, double factor);
+
+/// Copies [count] words of 16 bits, unless *condition is 0 on the device.
+void copy_halves_if(StreamView stream, const std::uint32_t* condition, void* to, const void* from,
+                    std::size_t count);
+
 /// Loads the kernels of these functions, which may wait for all that runs on the device.
 void load_elementwise();
 

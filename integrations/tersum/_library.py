@@ -246,12 +246,26 @@ _FUNCTIONS = """
     rules_for_muon         text text pointer size pointer
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size
+    exchange_is_of_plan    pointer pointer size pointer
     exchange_reset         pointer
     exchange_commit_without pointer pointer size
     exchange_save_committed pointer pointer size pointer
     exchange_offer_state   pointer
     exchange_fetch         pointer int real pointer pointer
     exchange_withdraw_state pointer int64
+    velocities_create      pointer pointer size pointer
+    velocities_subtract    pointer size pointer pointer
+    velocities_commit      pointer
+    velocities_rollback    pointer
+    velocities_mark        pointer pointer size
+    velocities_return      pointer pointer size
+    velocities_scale       pointer real
+    velocities_get         pointer size int pointer
+    velocities_set         pointer size pointer
+    velocities_destroy     pointer
+    memory_create          size int pointer pointer
+    memory_copy            pointer pointer size pointer int
+    memory_destroy         pointer
     hand_out               pointer pointer pointer size pointer pointer
     states_describe        pointer pointer pointer
     states_get             pointer size pointer pointer

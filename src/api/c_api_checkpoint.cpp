@@ -3,6 +3,7 @@
 #include <vector>
 
 #include "src/api/c_api.hpp"
+#include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/planner/current_exchange.hpp"
 
 struct tersum_checkpoint {
@@ -106,4 +107,15 @@ int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buff
 
 int tersum_exchange_reset(tersum_exchange_t* exchange) {
   return guarded([&] { required(exchange, "exchange").exchange.reset(); });
+}
+
+int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* data, size_t bytes,
+                               int* is_of_plan) {
+  return guarded([&] {
+    auto& result = required(is_of_plan, "is_of_plan");
+    const auto* const first = static_cast<const std::byte*>(data);
+    if (bytes > 0) required(first, "data");
+    const tersum::checkpoint::Saved saved({first, bytes});
+    result = saved.header.plan_hash == state_of(exchange)->plan().state_hash ? 1 : 0;
+  });
 }

@@ -3,6 +3,7 @@
 #include "src/delta/site.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/exchange/momentum/arrays.hpp"
 #include "src/sync/model_memory.hpp"
 
 namespace tersum::runtime {
@@ -63,6 +64,18 @@ bool has_device_form(const Compressor&) {
 }
 
 std::unique_ptr<DeviceGradients> open_device_gradients(Session&, std::shared_ptr<Group>) {
+  refuse_device_memory();
+}
+
+std::shared_ptr<std::byte> allocate_on_device(std::size_t /*bytes*/) {
+  refuse_device_memory();
+}
+
+void copy_in_stream(void*, const void*, std::size_t /*bytes*/, Stream, bool /*waits*/) {
+  refuse_device_memory();
+}
+
+std::unique_ptr<ArrayPasses> passes_on_device() {
   refuse_device_memory();
 }
 

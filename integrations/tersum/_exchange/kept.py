@@ -63,7 +63,7 @@ class Options(NamedTuple):
     fetchable: bool = False  # Rank 0 can get all ranks' state by fetch().
 
 
-def _described(one: Planned) -> Gradient:
+def described(one: Planned) -> Gradient:
     """Converts a gradient's description to the struct of the C interface."""
     kind = math.prod(one.shape), one.dtype, one.position, one.compressor.encode() or None
     shape = (ctypes.c_size_t * len(one.shape))(*one.shape)
@@ -127,7 +127,7 @@ class KeptExchange:
         self.release()  # the residuals of two plans may not fit on the GPU together
         if not gradients:
             return
-        table = (Gradient * len(gradients))(*map(_described, gradients))
+        table = (Gradient * len(gradients))(*map(described, gradients))
         chosen = ExchangeOptions(
             size=ctypes.sizeof(ExchangeOptions),
             compressor=options.compressor.encode() or None,
@@ -194,6 +194,15 @@ class KeptExchange:
             one.name: get("exchange_momentum", self._handle, ctypes.c_double, index)
             for index, one in enumerate(self.gradients)
         }
+
+    def is_plan_of(self, saved: Saved) -> bool:
+        """Returns whether a state was saved with the present plan, so that load() keeps all of it.
+
+        Raises InvalidArgument if the bytes are not intact.
+        """
+        data = view(saved, "a saved exchange")
+        answer = get("exchange_is_of_plan", self._handle, ctypes.c_int, data.pointer, data.count)
+        return bool(answer)
 
     def slices(self) -> Slices:
         """Returns the sizes with which the library works on the present plan."""

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 from tersum import _momentum
-from tersum._velocity import Velocities
+from tersum._exchange.kept import Planned
+from tersum._tensors import ELEMENT_TYPES
+from tersum._velocity import TensorVelocities
 
 SGD = {"momentum": 0.9, "dampening": 0, "nesterov": False, "maximize": False}
 UNUSUAL = [{**SGD, "dampening": 0.1}, {**SGD, "nesterov": True}, {**SGD, "maximize": True}]
@@ -57,7 +59,7 @@ def test_only_adam_is_warned_and_only_beyond_a_fifteenth():
 
 def velocities():
     momenta = {"a": 0.5, "b": 0.25, "plain": 0}
-    return Velocities(momenta, dict.fromkeys(momenta, torch.ones(2)))
+    return TensorVelocities([Planned(name, (2,), 0, 0) for name in momenta], momenta)
 
 
 def step(velocities, **results):
@@ -65,7 +67,7 @@ def step(velocities, **results):
     tensors = {name: torch.tensor([0.0, value]) for name, value in results.items()}
     for name, tensor in {**tensors, "empty": torch.empty(0)}.items():
         velocities.arrive(name, tensor)
-    velocities.end_step()
+    velocities.commit()
     return [tensor[1].item() for tensor in tensors.values()]
 
 
@@ -75,7 +77,7 @@ def test_each_gradient_loses_its_own_momentum_times_its_last_velocity():
     assert step(ours, a=6, plain=1) == [4, 1]
     ours.scale(2)
     assert step(ours, a=10, b=10) == [4, 6]
-    assert ours.last.keys() == {"a", "b"}
+    assert ours.state_dict().keys() == {"a", "b"}
 
 
 @pytest.mark.parametrize("name", ["b", "plain"])
@@ -91,5 +93,32 @@ def test_an_overflow_in_any_gradient_keeps_all_velocities_for_one_step(name, val
 def test_loading_finds_wrapped_names_and_clears_what_was_not_saved():
     ours = velocities()
     step(ours, a=4, b=8)
-    ours.load({"_orig_mod.b": torch.tensor([[0.0, 20.0]])})
+    ours.load_state_dict({"_orig_mod.b": torch.tensor([[0.0, 20.0]])})
     assert step(ours, a=1, b=6) == [1, 1]
+
+
+def test_a_mark_outlasts_steps_and_follows_the_scale():
+    ours = velocities()
+    step(ours, a=4, b=8)
+    ours.mark()
+    step(ours, a=100, b=100)
+    ours.mark(but={"a"})
+    step(ours, a=200, b=200)
+    ours.scale(2)
+    assert [one[1] for one in ours.state_dict(marked=True).values()] == [8, 200]
+    ours.undo({"a"})
+    assert step(ours, a=0, b=0) == [-4, -100]
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+def test_long_gradients_of_each_dtype_are_rounded_once_and_can_be_rolled_back(dtype):
+    ours = TensorVelocities([Planned("a", (10001,), ELEMENT_TYPES[dtype], 0)], {"a": 0.5})
+    first, dropped, second = torch.randn(3, 10001, dtype=dtype)
+    for result, end in (first, ours.commit), (dropped, ours.rollback):
+        ours.arrive("a", result.clone())
+        end()
+    expected = (second.double() - first.double() / 2).to(dtype)
+    ours.arrive("a", second)
+    assert torch.equal(second, expected)
+    with pytest.raises(ValueError, match="velocity of a has the wrong size"):
+        ours.load_state_dict({"a": torch.ones(3)})

@@ -17,7 +17,7 @@ from tersum._exchange.undo import UndoableExchange
 from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._muon import matrices_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
-from tersum._velocity import Velocities
+from tersum._velocity import TensorVelocities
 
 from ... import _beside, _devices
 from .. import _job
@@ -64,7 +64,7 @@ class Exchanges:
         self._exchanges: list[UndoableExchange] = []  # those of _kept that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
-        self._velocities = Velocities({}, {})
+        self._velocities: dict[KeptExchange, TensorVelocities] = {}
         self.members: dict[torch.Tensor, _Member] = {}
         self.held: dict[str, torch.Tensor] = {}  # see hold()
         self.cleared = Cleared()
@@ -109,7 +109,7 @@ class Exchanges:
         self._find_momenta(optimizer)
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
-        self._velocities.load(own.velocities)
+        self._load_velocities(own.velocities)
         holders = [rank for rank, other in enumerate(rows) if other[0]]
         if handed is not None:
             self._load([one.saved for one in handed], takes_over=False)
@@ -190,11 +190,19 @@ class Exchanges:
         # With a momentum of our own, skip the check: a schedule may have changed the optimizer's.
         if not self._momentum:
             momenta = momenta_to_undo(optimizer, momenta)
-        undone = {self.members[p][0]: (p, momentum) for p, momentum in momenta.items() if momentum}
-        self._velocities = Velocities(
-            {name: momentum for name, (_, momentum) in undone.items()},
-            {name: as_real(parameter).contiguous() for name, (parameter, _) in undone.items()},
-        )
+        undone = {self.members[p].name: momentum for p, momentum in momenta.items()}
+        for device, exchange in self._kept.items():
+            with _devices.on_device(device):
+                self._velocities[exchange] = TensorVelocities(exchange.gradients, undone)
+
+    def _saved_velocities(self, marked: bool = False) -> dict[str, torch.Tensor]:
+        """Returns copies of the last or the marked velocities of all devices, on the CPU."""
+        parts = [one.state_dict(marked) for one in self._velocities.values()]
+        return {name: velocity for part in parts for name, velocity in part.items()}
+
+    def _load_velocities(self, saved: dict[str, torch.Tensor]) -> None:
+        for velocities in self._velocities.values():
+            velocities.load_state_dict(saved)
 
     def _carry_over(self, own: Residuals, is_exact: bool, holder: int, key: str) -> None:
         """Loads this process's earlier state `own` into the new exchanges.
@@ -205,8 +213,10 @@ class Exchanges:
         key: the prefix of the names of these broadcasts.
         """
         if not is_exact:  # all ranks must subtract the same velocities
-            for name, velocity in self._velocities.last.items():
+            velocities = self._saved_velocities()
+            for name, velocity in velocities.items():
                 broadcast_(velocity, holder, f"{key}.velocity.{name}", self._process_set)
+            self._load_velocities(velocities)
         self._load([[_as_bytes(state)] for state in own.exchanges], takes_over=not is_exact)
 
     def _load(self, states: list[list[Any]], takes_over: bool) -> None:
@@ -242,14 +252,16 @@ class Exchanges:
                 exchange.commit()
         self._steps += 1
         for parameter, result in results.items():
-            self._velocities.arrive(self.members[parameter][0], result)
-        self._velocities.end_step()
+            member = self.members[parameter]
+            self._velocities[member.exchange].arrive(member.name, result)
+        for velocities in self._velocities.values():
+            velocities.commit()
 
     def mark(self) -> None:
         """Notes that all reductions so far have been used, so that undo() returns to this state."""
         for exchange in self._exchanges:
             exchange.mark()
-        self._velocities.mark()
+            self._velocities[exchange].mark()
         self._marked = self._steps, dict(self.held)
 
     def note_step(self) -> None:
@@ -279,7 +291,7 @@ class Exchanges:
                 exchange.load_copy()
             else:
                 exchange.set_residuals({})
-        self._velocities.undo(self._velocities.marked)
+            self._velocities[exchange].undo(self._velocities[exchange].planned)
         self._steps, self.held = self._marked[0], dict(self._marked[1])
 
     def hold(self, parameter: torch.Tensor, result: torch.Tensor) -> None:
@@ -307,14 +319,14 @@ class Exchanges:
         if not self._exchanges or not isinstance(self._compression, Spec):
             return NOTHING._replace(is_snapshot=is_snapshot)
         is_held = self._exchanges[0].holds_step  # The last reduction is left out.
-        velocities = self._velocities.marked if is_held else self._velocities.last
+        velocities = self._saved_velocities(marked=is_held)
         states = [_states_of(exchange, is_snapshot) for exchange in self._exchanges]
         return Residuals(
             self._size,
             self._steps - is_held,
             self._momentum,
             [own for own, *_ in states],
-            {name: v.to("cpu", copy=True) for name, v in velocities.items()},
+            velocities,
             {name: held.to("cpu", copy=True) for name, held in self.held.items()},
             [others for _, *others in states],
             is_snapshot=is_snapshot,
@@ -329,7 +341,7 @@ class Exchanges:
             exchange.forget()
             exchange.close()
         self._exchanges, self.members, self._job = [], {}, None
-        self._velocities, self.held = Velocities({}, {}), {}
+        self._velocities, self.held = {}, {}
 
     def statistics(self) -> collections.Counter[str]:
         """Returns this rank's counters, such as sent_bytes, summed over all exchanges so far."""

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import _devices, _momentum
+from ..._exchange.kept import Planned
 from ..._tensors import (
     ELEMENT_TYPES,
     array_of,
@@ -18,11 +19,10 @@ from ..._tensors import (
     writable,
     zero_gradient,
 )
-from ..._velocity import Velocities
+from ..._velocity import TensorVelocities
 from .._replicas import local
+from .state import VELOCITIES
 from .steps import Steps
-
-VELOCITIES = "velocities"  # their key in State.method_state
 
 
 class ElasticAverager:
@@ -62,7 +62,7 @@ class ElasticAverager:
         with _devices.on_device(self._device):
             self.exchange = steps.native.add_exchange(declared, *choice, self._device.type != "cpu")
         self._momenta = {p: steps.native.momentum(self.exchange, i) for p, i in self._index.items()}
-        self._velocities = Velocities({}, {})
+        self._velocities = TensorVelocities((), {})
         self._kept: dict[Tensor, Tensor] = {}  # averages that the present gradients include
         self.in_flight: dict[Tensor, Tensor] = {}
         self.norms: Any = None  # collects this step's gradient norms, if they are needed
@@ -91,13 +91,17 @@ class ElasticAverager:
         undone = self._momenta
         for optimizer in self._steps.state.optimizers:
             undone = _momentum.momenta_to_undo(optimizer, undone)
-        like = {
-            self.names[p]: self._member.part(p).to(self._device, gradient_type(p).to_real())
-            for p in undone
-        }
-        self._velocities = Velocities({self.names[p]: one for p, one in undone.items()}, like)
-        if undone:
-            self._steps.state.method_state[VELOCITIES] = _SharedVelocities(self._velocities)
+        if not undone:
+            return
+        on_gpu, part = self._device.type != "cpu", self._member.part
+        planned = [
+            Planned(name, tuple(part(p).shape), self._kinds[p][1], 0, on_gpu)
+            for p, name in self.names.items()
+        ]
+        momenta = {self.names[p]: one for p, one in undone.items()}
+        with _devices.on_device(self._device):
+            self._velocities = TensorVelocities(planned, momenta)
+        self._steps.state.method_state[VELOCITIES] = self._velocities
 
     @torch.no_grad()
     def keep(self, has_averages: bool) -> None:
@@ -191,7 +195,7 @@ class ElasticAverager:
                 part.add_(kept[parameter])
             if self.norms is not None:
                 self.norms.add_arrived(part, 1)
-        self._velocities.end_step()
+        self._velocities.commit()
         if self._member.is_ddp:
             results = [one.to(p.device) for p, one in zip(self.names, results)]
             self._member.gather_rows(results)
@@ -218,14 +222,3 @@ class ElasticAverager:
         if 0 in parameter.grad.stride():
             parameter.grad = writable(parameter.grad)
         store(local(parameter.grad), result)
-
-
-class _SharedVelocities:
-    """Gives a compressor's momentum buffers the state dict methods that the job's state needs.
-
-    All members have the same buffers. In this way they reach joining ranks and checkpoints.
-    """
-
-    def __init__(self, velocities: Velocities) -> None:
-        """Makes state_dict() return the buffers by name, and load_state_dict() overwrite them."""
-        self.state_dict, self.load_state_dict = lambda: velocities.last, velocities.load

@@ -27,9 +27,8 @@ import torch
 from ..._elastic import Step
 from ..._elastic.assigner import Assigner
 from ..._names import renamed
-from .average import VELOCITIES
 from .packing import as_bytes, as_tensor, pack, unpack
-from .state import Progress
+from .state import VELOCITIES, Progress
 from .steps import Steps
 
 FORMAT = 1

@@ -12,7 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._replicas import digest, sample
-from .state import State
+from .state import VELOCITIES, State
 
 _SAMPLE = 1024  # This many elements of a tensor are enough to detect a different update.
 
@@ -83,14 +83,15 @@ class Replay:
         """Returns a hash of the parameters, optimizers and all else that an update may change.
 
         It waits for the GPUs, and reads only about 1024 elements of a large tensor. Buffers are
-        left out, because each rank has its own.
+        left out, because each rank has its own, and velocities, because no update changes them.
         """
         state = self._state
         state.wait_for_gpus()
+        method = {name: one for name, one in state.method_state.items() if name != VELOCITIES}
         parts = {
             "model": _common_part(state.model),
             "held": state.held,
-            "method": {name: one.state_dict() for name, one in state.method_state.items()},
+            "method": {name: one.state_dict() for name, one in method.items()},
             "optimizers": [optimizer.state_dict() for optimizer in state.optimizers],
             "others": {name: _common_part(one) for name, one in state.others.items()},
         }

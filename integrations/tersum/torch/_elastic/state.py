@@ -19,6 +19,8 @@ from .packing import require_portable
 from .signals import on_temporary_thread
 from .transfer import CPU, Incoming, Outgoing
 
+VELOCITIES = "velocities"  # their key in State.method_state
+
 
 @dataclasses.dataclass
 class Progress:

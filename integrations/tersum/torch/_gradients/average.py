@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ... import _momentum, _waits
-from ..._velocity import Velocities
+from ... import _devices, _momentum, _waits
+from ..._velocity import TensorVelocities
 from .._wrappers import parameters_of
 from .clipping import Norms
 from .exchange import Declared, Exchange
@@ -142,12 +142,7 @@ class DdpAverager:
         ]
         self.exchange.plan(self._declared, momentum=self._momentum)
 
-    def _zeros(self, gradient: Declared) -> Tensor:
-        """Returns a flat tensor of zeros with the gradient's size and dtype, on its device."""
-        size = math.prod(gradient.shape)
-        return torch.zeros(size, dtype=gradient.dtype, device=self.exchange.device)
-
-    def _make_velocities(self) -> Velocities:
+    def _make_velocities(self) -> TensorVelocities:
         """Returns zeroed momentum buffers for the gradients whose compressors apply momentum.
 
         They serve to undo that momentum, so that SGD does not apply it twice. Gradients whose
@@ -158,8 +153,9 @@ class DdpAverager:
             for name, momentum in self.exchange.momenta().items()
             if momentum and name not in self._left_to_compressor
         }
-        like = {one.name: self._zeros(one) for one in self._declared if one.name in momenta}
-        return Velocities(momenta, like)
+        flat = [one._replace(shape=(math.prod(one.shape),)) for one in self.exchange.kept.gradients]
+        with _devices.on_device(self.exchange.device):
+            return TensorVelocities(flat, momenta)
 
     def follow_cycle(self, optimizers: Sequence[Optimizer]) -> None:
         """Rereads the momentum that compressors may take over, if OneCycleLR or CyclicLR sets it.
@@ -181,13 +177,13 @@ class DdpAverager:
         """
         self._plan(dtypes, places)
         old, self._velocities = self._velocities, self._make_velocities()
-        self._velocities.load(old.last)
-        if old.marked:
+        self._velocities.load_state_dict(old.state_dict())
+        if old.is_marked:
             self._velocities.mark()
 
     def with_momentum(self) -> list[Tensor]:
         """Returns the parameters whose compressors have taken over the optimizer's momentum."""
-        taken = self._velocities.last if self._momentum else {}
+        taken = self._velocities.planned if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
     def reset(self, gives_up_momentum: bool) -> None:
@@ -252,7 +248,7 @@ class DdpAverager:
         for arrival in self._arrivals:
             arrival.wait()
         self._arrivals = []
-        self._velocities.end_step()
+        self._velocities.commit()
 
     def mark(self, but: Sequence[Tensor], measures: bool) -> None:
         """Keeps the momentum buffers for undo_velocities(), before a step.
@@ -266,7 +262,7 @@ class DdpAverager:
     def undo_velocities(self, parameters: Sequence[Tensor] | None) -> None:
         """Restores the marked momentum buffers of these parameters. None sets all to zero."""
         if parameters is None:
-            self._velocities.load({})
+            self._velocities.load_state_dict({})
         else:
             self._velocities.undo({self._names[one] for one in parameters})
 
@@ -282,8 +278,8 @@ class DdpAverager:
         parameter name, which are equal on all ranks.
         """
         self.wait()
-        last = self._velocities.marked if self.exchange.kept.holds_step else self._velocities.last
-        return self.exchange.save(), {name: one.to("cpu", copy=True) for name, one in last.items()}
+        velocities = self._velocities.state_dict(marked=self.exchange.kept.holds_step)
+        return self.exchange.save(), velocities
 
     def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:
         """Waits for gradients in flight, and restores the state from a checkpoint. Collective.
@@ -293,4 +289,4 @@ class DdpAverager:
         """
         self.wait()
         self.exchange.load(saved)
-        self._velocities.load(velocities)
+        self._velocities.load_state_dict(velocities)
