@@ -1,8 +1,6 @@
 """Gathers the names that the modules for TensorFlow and Keras have in common."""
 # ruff: noqa: F401
 
-import sys as _sys
-
 from ._basics import (
     Adasum,
     Average,
@@ -39,17 +37,3 @@ from .common.util import (
     nccl_built,
     rocm_built,
 )
-
-
-def broadcast_global_variables(root_rank: int) -> None:
-    """Broadcasts all global variables of TensorFlow 1's graph, in the session of Keras."""
-    tf = _sys.modules.get("tensorflow")
-    if tf is None or tf.executing_eagerly():
-        raise RuntimeError(
-            "hvd.broadcast_global_variables() needs a graph of TensorFlow 1: use "
-            "hvd.broadcast_variables() or hvd.callbacks.BroadcastGlobalVariablesCallback"
-        )
-    from .tensorflow import mpi_ops
-
-    operation = mpi_ops.broadcast_global_variables(root_rank)
-    tf.compat.v1.keras.backend.get_session().run(operation)

@@ -16,7 +16,8 @@ from tersum._paths import program
 
 HERE = Path(__file__).absolute().parent
 OF_KERAS = "keras_cases.py", "replica_cases.py", "checkpoint_cases.py"
-OF_TENSORFLOW = "tensorflow_cases.py", "graph_cases.py", "session_cases.py"
+OF_KERAS += "wrapping_cases.py", "callback_cases.py", "loading_cases.py"
+OF_TENSORFLOW = "tensorflow_cases.py", "graph_cases.py", "session_cases.py", "library_cases.py"
 
 
 def run_job(*arguments, backend="tensorflow", python=None, **variables):
@@ -44,6 +45,7 @@ def test_fit_and_a_tape_train_like_one_process_and_names_stay():
     chosen = "two_ranks_train or different_shapes or by_compile or (once and graph) or recorded"
     chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
     chosen += " or different_orders or parallel_calls or without_a_match or a_session_broadcasts"
+    chosen += " or each_wrapping or only_some_have or after_any_loading or methods_of_a_tape"
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
     files = *OF_KERAS, *OF_TENSORFLOW, "interface_cases.py"
     assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)

@@ -10,7 +10,14 @@ Example:
 # ruff: noqa: F401, F403
 from .._common import *
 from . import _patches, callbacks, elastic
-from ._collectives import allgather, allreduce, broadcast, broadcast_variables, reducescatter
+from ._collectives import (
+    allgather,
+    allreduce,
+    broadcast,
+    broadcast_global_variables,
+    broadcast_variables,
+    reducescatter,
+)
 from ._optimizer import DistributedOptimizer, PartialDistributedOptimizer, load_model
 
 _patches.install()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -49,10 +50,53 @@ def weights_of(model: Any, kind: str = "weights") -> list[Any]:
         return []
 
 
+def variables_among(weights: Iterable[Any]) -> list[Any]:
+    """Leaves out the weights of tf-keras that stand for a table, such as a vocabulary."""
+    return [weight for weight in weights if not hasattr(weight, "get_tensors")]
+
+
+def optimizers_of(model: Any) -> dict[str, Any]:
+    """Returns the optimizers in a model's attributes, also in a list or dict, by their paths."""
+    found = {}
+    for name, value in vars(model).items():
+        if name.startswith("_self_"):  # TensorFlow's list of all attributes
+            continue
+        found[name] = value
+        if isinstance(value, (list, tuple, dict)):
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            found.update({f"{name}/{key}": item for key, item in items})
+    return {path: one for path, one in found.items() if hasattr(type(one), "apply_gradients")}
+
+
+def has_sessions() -> bool:
+    """Returns whether Keras runs a graph of TensorFlow 1, where nothing happens until asked for."""
+    if hasattr(keras, "ops"):
+        return False
+    tf = sys.modules["tensorflow"]
+    return not tf.executing_eagerly() and not tf.inside_function()
+
+
+def evaluated(tensors: Any) -> Any:
+    """Returns `tensors`, or with sessions their values."""
+    if not has_sessions():
+        return tensors
+    return sys.modules["tensorflow"].compat.v1.keras.backend.get_session().run(tensors)
+
+
+def assign(variable: Any, value: Any) -> None:
+    """Sets a variable at once, also with sessions."""
+    if has_sessions():
+        keras.backend.set_value(variable, value)
+    else:
+        variable.assign(value)
+
+
 def to_numpy(value: Any) -> Any:
     """Returns the value of a variable or tensor of any backend as a NumPy array."""
     if keras.backend.backend() == "torch":
         return keras.ops.convert_to_numpy(value) if hasattr(value, "shape") else np.asarray(value)
+    if has_sessions():
+        return np.asarray(keras.backend.get_value(value))
     return np.asarray(value.numpy() if hasattr(value, "numpy") else value)
 
 

@@ -12,7 +12,7 @@ from .._bridges import without_autograph
 from .._compression import Compression
 from .._host import calls
 from ..common.process_sets import global_process_set
-from ._backend import keras, to_numpy, wait_for_steps
+from ._backend import evaluated, has_sessions, keras, to_numpy, variables_among, wait_for_steps
 
 
 def _tensorflow() -> Any:
@@ -43,7 +43,7 @@ def allreduce(
     """Returns the values of all ranks, combined. By default that is their average."""
     op, scales = operator_of(op, average), (prescale_factor, postscale_factor)
     if operations := _tensorflow():
-        return operations.allreduce(value, None, "", "", compression, op, *scales, name)
+        return evaluated(operations.allreduce(value, None, "", "", compression, op, *scales, name))
     array, context = compression.compress(_array(value))
     (result,) = calls.allreduce([array], op, global_process_set, name, scales=scales)
     return keras.ops.convert_to_tensor(compression.decompress(result, context))
@@ -53,7 +53,7 @@ def allreduce(
 def allgather(value: Any, name: str | None = None) -> Any:
     """Returns the values of all ranks, concatenated along the first dimension."""
     if operations := _tensorflow():
-        return operations.allgather(value, name)
+        return evaluated(operations.allgather(value, name))
     ((result, _),) = calls.allgather([_array(value)], global_process_set, name)
     return keras.ops.convert_to_tensor(result)
 
@@ -62,7 +62,7 @@ def allgather(value: Any, name: str | None = None) -> Any:
 def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
     """Returns the value of rank `root_rank`."""
     if operations := _tensorflow():
-        return operations.broadcast(value, root_rank, name)
+        return evaluated(operations.broadcast(value, root_rank, name))
     (result,) = calls.broadcast([_array(value)], root_rank, global_process_set, name)
     return keras.ops.convert_to_tensor(result)
 
@@ -71,7 +71,7 @@ def broadcast(value: Any, root_rank: int, name: str | None = None) -> Any:
 def reducescatter(value: Any, name: str | None = None, op: int = Average) -> Any:
     """Combines the values of all ranks, and returns this rank's share of the rows."""
     if operations := _tensorflow():
-        return operations.reducescatter(value, op=op, name=name)
+        return evaluated(operations.reducescatter(value, op=op, name=name))
     (result,) = calls.reducescatter([_array(value)], op, global_process_set, name)
     return keras.ops.convert_to_tensor(result)
 
@@ -81,10 +81,20 @@ def broadcast_variables(
     variables: Sequence[Any], root_rank: int, process_set: Any = global_process_set
 ) -> None:
     """Gives the variables of all ranks the values that they have on rank `root_rank`."""
-    variables = list(variables)
+    variables = variables_among(variables)
     if operations := _tensorflow():
-        operations.broadcast_(variables, root_rank, process_set=process_set)
+        evaluated(operations.broadcast_(variables, root_rank, process_set=process_set))
     elif variables:
         results = calls.broadcast(list(map(_array, variables)), root_rank, process_set)
         for variable, result in zip(variables, results):
             variable.assign(result)
+
+
+def broadcast_global_variables(root_rank: int) -> None:
+    """Broadcasts all global variables of TensorFlow 1's graph, in the session of Keras."""
+    if not has_sessions():
+        raise RuntimeError(
+            "hvd.broadcast_global_variables() needs a graph of TensorFlow 1: use "
+            "hvd.broadcast_variables() or hvd.callbacks.BroadcastGlobalVariablesCallback"
+        )
+    evaluated(_tensorflow().broadcast_global_variables(root_rank))

@@ -10,17 +10,20 @@ import contextlib
 import threading
 import types
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from .._bridges import without_autograph
 from .._host.options import Options
 from .._host.reducer import Reducer
-from .._host.sources import known_source, source_of
+from .._host.sources import source_of
 from ._backend import bridge_of, package_of
+from ._reducing import Reducing, reduce_pass
 
 _reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
 _inside = threading.local()
+# What happens if the program drops the optimizer of such a Reducer without having used it.
+_unused: weakref.WeakKeyDictionary[Reducer, Any] = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
@@ -37,9 +40,9 @@ def _within(phase: str) -> Iterator[bool]:
         setattr(_inside, phase, was_inside)
 
 
-def _new_reducer(optimizer: Any) -> Reducer:
-    to_tensor = bridge_of(package_of(optimizer)).to_tensor
-    return Reducer(optimizer._horovod_options, to_tensor, is_tape=False)
+def new_reducer(optimizer: Any, options: Options) -> Reducer:
+    """Returns a Reducer for the backend of an optimizer."""
+    return Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)
 
 
 def has_muon(optimizer: Any) -> bool:
@@ -51,8 +54,21 @@ def has_muon(optimizer: Any) -> bool:
 def reducer_of(optimizer: Any) -> Reducer:
     """Returns a distributed optimizer's Reducer. A copy of the optimizer gets a new one."""
     if optimizer not in _reducers:
-        _reducers[optimizer] = _new_reducer(optimizer)
+        _reducers[optimizer] = new_reducer(optimizer, optimizer._horovod_options)
     return _reducers[optimizer]
+
+
+def if_dropped_unused(optimizer: Any, action: Callable[[], None]) -> None:
+    """Calls `action` when a distributed optimizer is freed, unless note_use() has come first."""
+    finalizer: Any = weakref.finalize(optimizer, action)
+    finalizer.atexit = False
+    _unused[reducer_of(optimizer)] = finalizer
+
+
+def note_use(optimizer: Any) -> None:
+    """Notes that a distributed optimizer has been given a model or gradients."""
+    if finalizer := _unused.pop(reducer_of(optimizer), None):
+        finalizer.detach()
 
 
 def _reduce(
@@ -61,23 +77,13 @@ def _reduce(
     gradients: Sequence[Any],
     scale: Any,
     applies: bool,
-    values: Sequence[Any] | None = None,
+    values: Sequence[Any] = (),
 ) -> tuple[Any, list[Any]]:
-    """Returns whether the step has had all its backward passes, and the reduced gradients.
-
-    values: the tensors that stand for the variables in a stateless call.
-    """
-    reducer = reducer_of(optimizer)
-    if len(gradients) != len(variables):
-        raise ValueError(f"there are {len(gradients)} gradients for {len(variables)} variables")
-    is_alone = reducer.is_alone(map(known_source, variables))
-    if not variables or (is_alone and reducer.options.passes == 1):
-        return True, list(gradients)
-    bridge = bridge_of(package_of(optimizer))
-    is_due, reduced = bridge.reduce(
-        reducer, variables, values or variables, gradients, scale, applies
-    )
-    return reducer.options.passes == 1 or is_due, reduced
+    """Does reduce_pass() with the optimizer that DistributedOptimizer() has returned."""
+    note_use(optimizer)
+    reducer, inner = reducer_of(optimizer), getattr(optimizer, "inner_optimizer", None)
+    owner = inner if isinstance(inner, Distributed) and reducer_of(inner) is reducer else optimizer
+    return reduce_pass(reducer, owner._allreduce, variables, gradients, scale, applies, values)
 
 
 def _when(optimizer: Any, is_due: Any, then: Any, otherwise: Any) -> Any:
@@ -88,7 +94,7 @@ def _when(optimizer: Any, is_due: Any, then: Any, otherwise: Any) -> Any:
     return optimizer.iterations
 
 
-class Distributed:
+class Distributed(Reducing):
     """The first base class of every distributed optimizer."""
 
     _horovod_options: Options
@@ -102,6 +108,31 @@ class Distributed:
         """Returns this rank's totals of steps, sent_bytes and dense_bytes."""
         return reducer_of(self).statistics()
 
+    @without_autograph
+    def apply_gradients(self: Any, grads_and_vars: Any, *arguments: Any, **options: Any) -> Any:
+        def apply(pairs: Any) -> Any:
+            return self._horovod_base.apply_gradients(self, pairs, *arguments, **options)
+
+        with _within("applying") as is_outermost:
+            if not is_outermost:
+                return apply(grads_and_vars)
+            gradients, variables = _unzipped(grads_and_vars)
+            is_due, reduced = self._horovod_reduce(variables, gradients, True)
+            pairs = list(zip(reduced, variables))
+            return _when(self, is_due, lambda: apply(pairs), self._horovod_instead_of_step())
+
+    def _horovod_reducer(self) -> Reducer:
+        return reducer_of(self)
+
+    def _horovod_bridge(self) -> Any:
+        return bridge_of(package_of(self))
+
+
+def has_distributed_part(optimizer: Any) -> bool:
+    """Returns whether an optimizer is distributed, or keeps one that is, as MultiOptimizer does."""
+    parts = [optimizer, *getattr(optimizer, "optimizers", ()), *vars(optimizer).values()]
+    return any(isinstance(part, Distributed) for part in parts)
+
 
 class _OfKeras3(Distributed):
     """Reduces in apply(), apply_gradients() and stateless_apply()."""
@@ -110,10 +141,16 @@ class _OfKeras3(Distributed):
         """Keras copies an optimizer by saving and loading it, which gives the plain one."""
         load, arguments = self.__reduce__()
         copied = load(*arguments)
-        distribute(copied, _new_reducer(self))
+        distribute(copied, new_reducer(self, self._horovod_options))
         return copied
 
     __copy__ = __deepcopy__
+
+    def _horovod_reduce(self: Any, variables: Any, gradients: Any, applies: bool) -> Any:
+        return _reduce(self, variables, gradients, self.scale_loss(1.0), applies)
+
+    def _horovod_instead_of_step(self) -> Callable[[], Any]:
+        return lambda: None
 
     @without_autograph
     def apply(self: Any, grads: Any, trainable_variables: Any = None) -> Any:
@@ -125,20 +162,8 @@ class _OfKeras3(Distributed):
                 self._trainable_variables if trainable_variables is None else trainable_variables
             )
             variables = list(given)
-            is_due, reduced = _reduce(self, variables, list(grads), self.scale_loss(1.0), True)
+            is_due, reduced = self._horovod_reduce(variables, list(grads), True)
             return _when(self, is_due, lambda: apply(self, reduced, variables), lambda: None)
-
-    @without_autograph
-    def apply_gradients(self: Any, grads_and_vars: Any, *arguments: Any, **options: Any) -> Any:
-        def apply(pairs: Any) -> Any:
-            return self._horovod_base.apply_gradients(self, pairs, *arguments, **options)
-
-        with _within("applying") as is_outermost:
-            if not is_outermost:
-                return apply(grads_and_vars)
-            gradients, variables = _unzipped(grads_and_vars)
-            is_due, reduced = _reduce(self, variables, gradients, self.scale_loss(1.0), True)
-            return _when(self, is_due, lambda: apply(list(zip(reduced, variables))), lambda: None)
 
     def stateless_apply(
         self: Any, optimizer_variables: Any, grads: Any, trainable_variables: Any
@@ -166,29 +191,22 @@ class _OfKeras3(Distributed):
 
 
 class _OfKeras2(Distributed):
-    """Reduces in apply_gradients() of tf-keras, whose gradients no longer have the loss scale.
+    """Reduces in apply_gradients() of tf-keras.
 
     As in Horovod, compute_gradients() returns reduced gradients, which a program may then clip.
     """
 
-    @without_autograph
-    def apply_gradients(self: Any, grads_and_vars: Any, *arguments: Any, **options: Any) -> Any:
-        def apply(pairs: Any) -> Any:
-            return self._horovod_base.apply_gradients(self, pairs, *arguments, **options)
+    def _horovod_reduce(self: Any, variables: Any, gradients: Any, applies: bool) -> Any:
+        """A LossScaleOptimizer has removed its scale, without which fp16 would round to zero."""
+        if not hasattr(self, "get_scaled_loss"):
+            return _reduce(self, variables, gradients, 1.0, applies)
+        scale, tf = self.loss_scale, self._horovod_bridge().tf
+        is_due, reduced = _reduce(self, variables, _times(tf, gradients, scale), scale, applies)
+        return is_due, _times(tf, reduced, 1 / scale)
 
-        with _within("applying") as is_outermost:
-            if not is_outermost:
-                return apply(grads_and_vars)
-            gradients, variables = _unzipped(grads_and_vars)
-            is_due, reduced = _reduce(self, variables, gradients, 1.0, True)
-            iterations = self.iterations  # In Horovod it counts backward passes.
-            pairs = list(zip(reduced, variables))
-            return _when(self, is_due, lambda: apply(pairs), lambda: iterations.assign_add(1))
-
-    @without_autograph
-    def minimize(self: Any, *arguments: Any, **options: Any) -> Any:
-        with _within("computing"):  # It leaves the reduction to apply_gradients().
-            return self._horovod_base.minimize(self, *arguments, **options)
+    def _horovod_instead_of_step(self: Any) -> Callable[[], Any]:
+        iterations = self.iterations  # In Horovod it counts backward passes.
+        return lambda: iterations.assign_add(1)
 
     @without_autograph
     def compute_gradients(self: Any, loss: Any, var_list: Any, tape: Any = None) -> Any:
@@ -207,13 +225,47 @@ class _OfKeras2(Distributed):
         if not is_outermost or self._horovod_options.passes > 1:
             return pairs
         gradients, variables = _unzipped(pairs)
-        return list(zip(_reduce(self, variables, gradients, 1.0, False)[1], variables))
+        return list(zip(self._horovod_reduce(variables, gradients, False)[1], variables))
 
     @property
     def _agg_helper(self) -> Any:
         """Programs for Horovod read the number of accumulated passes from its `counter`."""
-        counter = bridge_of(package_of(self)).to_tensor(reducer_of(self).passes)
+        if self._horovod_options.passes == 1:
+            return None
+        counter = self._horovod_bridge().to_tensor(reducer_of(self).passes)
         return types.SimpleNamespace(counter=counter)
+
+
+def _get_gradients(self: Any, loss: Any, params: Any) -> Any:
+    """Does for a graph of TensorFlow 1 what compute_gradients() does."""
+    with _within("computing") as is_outermost:
+        gradients = self._horovod_base.get_gradients(self, loss, params)
+    if not is_outermost or self._horovod_options.passes > 1:
+        return gradients
+    return self._horovod_reduce(list(params), list(gradients), False)[1]
+
+
+def _times(tf: Any, gradients: Sequence[Any], factor: Any) -> list[Any]:
+    def product(gradient: Any) -> Any:
+        if isinstance(gradient, tf.IndexedSlices):
+            values = product(gradient.values)
+            return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+        tensor = tf.convert_to_tensor(gradient)
+        return tensor * tf.cast(factor, tensor.dtype)
+
+    return [None if gradient is None else product(gradient) for gradient in gradients]
+
+
+class _Variables(list[Any]):
+    """A list that may be called. Programs for Horovod write `variables` and `variables()`."""
+
+    def __call__(self) -> _Variables:
+        return self
+
+
+def _variables(self: Any) -> _Variables:
+    found = self._horovod_base.variables.__get__(self)
+    return _Variables(found() if callable(found) else found)
 
 
 def _unzipped(pairs: Any) -> tuple[list[Any], list[Any]]:
@@ -232,29 +284,47 @@ def _update_step(self: Any, *arguments: Any, **options: Any) -> Any:
     return self._horovod_base.update_step(self, *arguments, **options)
 
 
-def _as_applying(method: Any) -> Any:
-    """Returns `method` as one that may call update_step()."""
+def _in_phase(phase: str, method: Any) -> Any:
+    """Returns `method` as one that runs within a phase."""
 
-    def applying(*arguments: Any, **options: Any) -> Any:
-        with _within("applying"):
+    def within(*arguments: Any, **options: Any) -> Any:
+        with _within(phase):
             return method(*arguments, **options)
 
-    return without_autograph(applying)
+    return without_autograph(within)
+
+
+# The first two leave the reduction to apply_gradients(), and the others may call update_step(). A
+# SavedModel traces the third again, and tf.distribute runs the last in another thread.
+_PHASES = {
+    "minimize": "computing",
+    "get_updates": "computing",
+    "_update_step": "applying",
+    "_distributed_tf_update_step": "applying",
+}
 
 
 def distribute(optimizer: Any, reducer: Reducer) -> None:
     """Makes `optimizer` reduce its gradients with `reducer`, in place of any earlier one."""
     base: Any = getattr(type(optimizer), "_horovod_base", type(optimizer))
     mixin = _OfKeras3 if hasattr(base, "stateless_apply") else _OfKeras2
-    # Keras saves a class by its module and name. So a file holds the plain optimizer.
-    name = package_of(optimizer).utils.get_registered_name(base)
-    members = {"__module__": base.__module__, "_horovod_base": base}
-    if hasattr(base, "update_step"):
-        members["update_step"] = without_autograph(_update_step)
-    # A SavedModel traces the first again, and tf.distribute runs the second in another thread.
-    for caller in "_update_step", "_distributed_tf_update_step":
-        if hasattr(base, caller):
-            members[caller] = _as_applying(getattr(base, caller))
-    kind = type(base)(name, (mixin, base), {**members, "_horovod_options": reducer.options})
+    package, options = package_of(optimizer), reducer.options
+    members = {
+        "__module__": "horovod._keras",  # Libraries know a distributed optimizer by it.
+        "_horovod_base": base,
+        "_horovod_options": options,
+        "process_set": options.process_set,
+        "scale_local_gradients": options.scale_local_gradients,
+    }
+    for name, method in ("update_step", _update_step), ("get_gradients", _get_gradients):
+        if hasattr(base, name):
+            members[name] = without_autograph(method)
+    for name, phase in _PHASES.items():
+        if hasattr(base, name):
+            members[name] = _in_phase(phase, getattr(base, name))
+    if package.backend.backend() == "tensorflow":  # JAX would take the list for one leaf.
+        members["variables"] = property(_variables)
+    # Keras's older formats save a class by its name. So a file holds the plain optimizer.
+    kind = type(base)(package.utils.get_registered_name(base), (mixin, base), members)
     object.__setattr__(optimizer, "__class__", kind)
     _reducers[optimizer] = reducer

@@ -1,7 +1,7 @@
 """Keeps the residuals, and the options of a distributed optimizer, in the files of Keras.
 
 The residuals lie in an entry beside the weights, which Keras without Tersum never opens. The
-options are a further key of the optimizer's description, which Keras ignores.
+options are a further key of the optimizer's and the model's descriptions, which Keras ignores.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from .._host import checkpoints
 from .._host.options import Options
 from .._host.reducer import Reducer
 from .._host.sources import known_source, source_of
-from ..common.process_sets import global_process_set
-from ._backend import bridge_of, package_of, wait_for_steps, weights_of
-from ._distributed import Distributed, distribute, has_muon, reducer_of
+from ..common.process_sets import ProcessSet, global_process_set
+from ._backend import optimizers_of, wait_for_steps, weights_of
+from ._distributed import Distributed, distribute, has_muon, new_reducer, reducer_of
 
 RESIDUALS, OPTIONS = "tersum_residuals", "tersum_distributed"
 _PART_BYTES = 1 << 30
@@ -34,8 +34,8 @@ _PLAIN_OPTIONS = (
     "averages_passes",
     "momentum",
 )
-# The compression with which each loaded optimizer was saved.
-saved_compressions: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+# For each loaded optimizer that was distributed, a Reducer with the options that it had.
+saved_reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
 
 
 def residuals_of(model: Any) -> bytes:
@@ -96,43 +96,96 @@ def h5_loaded(model: Any, arguments: dict[str, Any]) -> None:
         distribute_again(model, json.loads(file.attrs.get(OPTIONS, "null")))
 
 
-def options_of(model: Any) -> dict[str, Any] | None:
-    """Describes a model's optimizer, if that is distributed over all ranks."""
-    optimizer = getattr(model, "optimizer", None)
-    if not isinstance(optimizer, Distributed):
-        return None
+def _described(optimizer: Any, model: Any) -> dict[str, Any]:
     reducer = reducer_of(optimizer)
     options = reducer.options
-    if options.process_set is not global_process_set:
-        return None
     sources = map(known_source, weights_of(model))
+    is_global = options.process_set is global_process_set
     return {
         **{name: np.asarray(getattr(options, name)).item() for name in _PLAIN_OPTIONS},
         "spec": options.compression.text if isinstance(options.compression, Spec) else None,
         "fp16": options.compression is Compression.fp16,
         "local": [index for index, source in enumerate(sources) if source in reducer.local],
+        "ranks": None if is_global else options.process_set.ranks,
     }
+
+
+def options_of(model: Any) -> dict[str, Any] | None:
+    """Describes a model's optimizer, if that is distributed."""
+    optimizer = getattr(model, "optimizer", None)
+    return _described(optimizer, model) if isinstance(optimizer, Distributed) else None
+
+
+def _note_saved(optimizer: Any, model: Any, saved: dict[str, Any] | None) -> None:
+    """Distributes a loaded optimizer as it was saved, as soon as the job has the ranks for that."""
+    if not saved or not hasattr(optimizer, "apply_gradients") or isinstance(optimizer, Distributed):
+        return
+    compression: Any = Compression.fp16 if saved["fp16"] else Compression.none
+    options = Options(
+        compression if saved["spec"] is None else Spec(saved["spec"]),
+        process_set=ProcessSet(saved["ranks"]) if saved.get("ranks") else global_process_set,
+        has_muon=has_muon(optimizer),
+        **{name: saved[name] for name in _PLAIN_OPTIONS},
+    )
+    reducer = saved_reducers[optimizer] = new_reducer(optimizer, options)
+    weights = weights_of(model)
+    reducer.local = {source_of(weights[index]) for index in saved["local"] if index < len(weights)}
+    for number, members in _job.job().sets.items() if _job.is_initialized() else ():
+        _distribute_over(number, members, optimizer)
+
+
+def _distribute_over(number: int, members: Any, optimizer: Any) -> None:
+    """Distributes a loaded optimizer that is still plain, if this is its process set."""
+    reducer = saved_reducers[optimizer]
+    process_set = reducer.options.process_set
+    if isinstance(optimizer, Distributed):
+        return
+    if process_set is global_process_set:
+        if number == 0 and len(members.ranks) > 1:
+            distribute(optimizer, reducer)
+    elif members.ranks == process_set.ranks:
+        process_set.process_set_id = number
+        distribute(optimizer, reducer)
+
+
+def _set_made(number: int, members: Any) -> None:
+    """Serves the models that were loaded before hvd.init() or hvd.add_process_set()."""
+    for optimizer in list(saved_reducers) if members else ():
+        _distribute_over(number, members, optimizer)
+
+
+_job.watch_sets(_set_made)
 
 
 def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
     """Distributes a loaded model's optimizer as options_of() has described it."""
-    optimizer = getattr(model, "optimizer", None)
-    if not saved or optimizer is None:
-        return
-    compression: Any = Compression.fp16 if saved["fp16"] else Compression.none
-    saved_compressions[optimizer] = compression if saved["spec"] is None else Spec(saved["spec"])
-    if not _job.is_initialized() or _job.size() == 1:
-        return
-    options = Options(
-        saved_compressions[optimizer],
-        process_set=global_process_set,
-        has_muon=has_muon(optimizer),
-        **{name: saved[name] for name in _PLAIN_OPTIONS},
-    )
-    reducer = Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)
-    weights = weights_of(model)
-    reducer.local = {source_of(weights[index]) for index in saved["local"] if index < len(weights)}
-    distribute(optimizer, reducer)
+    _note_saved(getattr(model, "optimizer", None), model, saved)
+
+
+def with_members(optimizers: dict[str, Any]) -> dict[str, Any]:
+    """Adds the members of each MultiOptimizer to the result of optimizers_of()."""
+    members = {
+        f"{path}/{index}": member
+        for path, optimizer in optimizers.items()
+        for index, member in enumerate(getattr(optimizer, "optimizers", ()))
+    }
+    return {**optimizers, **members}
+
+
+def model_described(config: Any, arguments: dict[str, Any]) -> None:
+    """Notes all distributed optimizers of a model in its .keras file. A GAN has several."""
+    model = arguments["obj"]
+    found = with_members(optimizers_of(model)) if hasattr(model, "compile") else {}
+    saved = {path: _described(o, model) for path, o in found.items() if isinstance(o, Distributed)}
+    if saved:
+        config[OPTIONS] = saved
+
+
+def model_rebuilt(model: Any, arguments: dict[str, Any]) -> None:
+    """Distributes the optimizers that model_described() has noted."""
+    if saved := arguments["config"].get(OPTIONS):
+        for path, optimizer in with_members(optimizers_of(model)).items():
+            _note_saved(optimizer, model, saved.get(path))
 
 
 def compile_config_made(config: Any, arguments: dict[str, Any]) -> None:

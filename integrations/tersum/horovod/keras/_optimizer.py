@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from .._basics import Average, Sum
@@ -10,9 +11,10 @@ from .._host.options import Options, check_groups
 from .._host.reducer import Reducer
 from ..common.process_sets import global_process_set
 from . import _patches
-from ._backend import bridge_of, keras, package_of
-from ._distributed import distribute, has_muon
-from ._files import saved_compressions
+from ._backend import keras, optimizers_of, package_of, to_numpy
+from ._distributed import distribute, has_distributed_part, has_muon, if_dropped_unused, new_reducer
+from ._files import saved_reducers, with_members
+from ._templates import fresh_copy
 
 
 def innermost(optimizer: Any) -> Any:
@@ -29,7 +31,21 @@ def _plain_momentum(optimizer: Any) -> float | None:
     """Returns the momentum of SGD without Nesterov, which a compressor may take over, or None."""
     if not is_of_class(optimizer, "SGD") or getattr(optimizer, "nesterov", True):
         return None
-    return None if callable(optimizer.momentum) else float(optimizer.momentum)
+    # The attribute of a legacy optimizer would turn all its numbers into variables.
+    momentum = optimizer._hyper["momentum"] if hasattr(optimizer, "_hyper") else optimizer.momentum
+    return None if callable(momentum) else float(to_numpy(momentum))
+
+
+def _options(optimizer: Any, compression: Any, **chosen: Any) -> Options:
+    """Returns the options for an optimizer. Those that are not chosen have Horovod's defaults."""
+    defaults = Options(compression, False, Average, 1.0, global_process_set, True)
+    own = {"momentum": _plain_momentum(innermost(optimizer)), "has_muon": has_muon(optimizer)}
+    return dataclasses.replace(defaults, **own, **chosen)
+
+
+def _distribute(optimizer: Any, reducer: Reducer) -> None:
+    distribute(optimizer, reducer)
+    _patches.update_scalers(optimizer)
 
 
 def DistributedOptimizer(
@@ -48,9 +64,10 @@ def DistributedOptimizer(
     process_set: Any = global_process_set,
     scale_local_gradients: bool = True,
 ) -> Any:
-    """Makes an optimizer of Keras apply the gradients of all ranks, and returns it.
+    """Returns an optimizer like the given one of Keras, which applies the gradients of all ranks.
 
-    It keeps its state, and gains the methods `register_local_var(var)` and `statistics()`.
+    It is a new one, unless the given one has a state, which it then keeps. It also has the methods
+    `register_local_var(var)` and `statistics()`.
 
     compression: Compression.none, .fp16, a class of your own, or Compression.spec("preset:lean").
         TERSUM_COMPRESSOR takes the place of Compression.none.
@@ -63,8 +80,7 @@ def DistributedOptimizer(
     scale_local_gradients: divides the gradients of local variables by the number of ranks.
     name, device_dense, device_sparse, num_groups, groups: these have no effect.
     """
-    package = package_of(optimizer)
-    if package is None or not hasattr(optimizer, "apply_gradients"):
+    if package_of(optimizer) is None or not hasattr(optimizer, "apply_gradients"):
         raise ValueError(
             f"DistributedOptimizer() takes an optimizer of Keras, and not {optimizer!r}: pass one "
             "such as keras.optimizers.Adam()"
@@ -72,22 +88,27 @@ def DistributedOptimizer(
     if op not in (Average, Sum):
         raise ValueError("an optimizer of Keras takes op=hvd.Average or op=hvd.Sum")
     check_groups(num_groups, groups)
-    options = Options(
+    options = _options(
+        optimizer,
         compression,
-        sparse_as_dense,
-        op,
-        gradient_predivide_factor,
-        process_set,
-        scale_local_gradients,
-        backward_passes_per_step,
-        average_aggregated_gradients,
-        _plain_momentum(innermost(optimizer)),
-        has_muon(optimizer),
+        sparse_as_dense=sparse_as_dense,
+        op=op,
+        predivide=gradient_predivide_factor,
+        process_set=process_set,
+        scale_local_gradients=scale_local_gradients,
+        passes=backward_passes_per_step,
+        averages_passes=average_aggregated_gradients,
     )
     _patches.install()
-    distribute(optimizer, Reducer(options, bridge_of(package).to_tensor, is_tape=False))
-    _patches.update_scalers(optimizer)
-    return optimizer
+    reducer = new_reducer(optimizer, options)
+    copy = fresh_copy(optimizer)
+    if copy is None:
+        _distribute(optimizer, reducer)
+        return optimizer
+    distribute(copy, reducer)
+    # A program that ignores the result goes on with its own optimizer, which must then average.
+    if_dropped_unused(copy, lambda: _distribute(optimizer, reducer))
+    return copy
 
 
 def variables_of(layers: Any) -> list[Any]:
@@ -110,6 +131,18 @@ def PartialDistributedOptimizer(
     return optimizer
 
 
+def _like(saved: Reducer, optimizer: Any, compression: Any) -> Reducer:
+    """Returns a Reducer with saved options. All ranks stand in for a process set that is gone."""
+    options = dataclasses.replace(
+        saved.options, compression=compression or saved.options.compression
+    )
+    if options.process_set.process_set_id is None:
+        options = dataclasses.replace(options, process_set=global_process_set)
+    reducer = new_reducer(optimizer, options)
+    reducer.local = saved.local
+    return reducer
+
+
 def load_model(
     filepath: Any,
     custom_optimizers: Any = None,
@@ -117,7 +150,7 @@ def load_model(
     compression: Any = None,
     legacy_opts: bool = False,
 ) -> Any:
-    """Loads a model with its optimizer's state, and passes that to DistributedOptimizer().
+    """Loads a model, and distributes its optimizers with their state and their saved options.
 
     custom_optimizers: the classes of your own optimizers.
     compression: by default, the one with which the model was saved.
@@ -125,7 +158,12 @@ def load_model(
     """
     objects = {kind.__name__: kind for kind in custom_optimizers or ()}
     model = keras.models.load_model(filepath, custom_objects={**objects, **(custom_objects or {})})
-    if getattr(model, "optimizer", None) is not None:
-        saved = saved_compressions.get(model.optimizer, Compression.none)
-        DistributedOptimizer(model.optimizer, compression=compression or saved)
+    optimizers = optimizers_of(model)
+    for optimizer in with_members(optimizers).values():
+        if saved := saved_reducers.get(optimizer):
+            _distribute(optimizer, _like(saved, optimizer, compression))
+    for optimizer in optimizers.values():
+        if package_of(optimizer) and not has_distributed_part(optimizer):
+            options = _options(optimizer, compression or Compression.none)
+            _distribute(optimizer, new_reducer(optimizer, options))
     return model

@@ -3,7 +3,7 @@
 compile() would choose XLA, which cannot call the host. And it puts a LossScaleOptimizer around a
 distributed optimizer, where each rank would decide by its own gradients whether to skip a step.
 make_train_function() would train with a plain optimizer, or with a replaced one, in silence.
-Saving and loading would drop the residuals and the distributed optimizer.
+Saving and loading would drop the residuals, the distributed optimizer and SyncBatchNormalization.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .. import _job
 from .._bridges import LOSS_SCALE, XLA_REFUSAL, without_autograph
 from . import _files
 from ._backend import loaded, package_of
-from ._distributed import Distributed, distribute, reducer_of
+from ._distributed import Distributed, distribute, has_distributed_part, note_use, reducer_of
 
 _scalers: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -91,13 +91,8 @@ def _compiled(_: None, arguments: dict[str, Any]) -> None:
     elif is_distributed or _job.is_initialized():  # A train_step() may use a tape.
         _turn_xla_off(model)
     if is_distributed:
+        note_use(model.optimizer)
         _distributed_models.add(model)
-
-
-def _has_distributed_part(optimizer: Any) -> bool:
-    """Returns whether an optimizer is distributed, or keeps one that is, as MultiOptimizer does."""
-    parts = [optimizer, *getattr(optimizer, "optimizers", ()), *vars(optimizer).values()]
-    return any(isinstance(part, Distributed) for part in parts)
 
 
 def _training_begins(model: Any) -> None:
@@ -106,7 +101,7 @@ def _training_begins(model: Any) -> None:
     if not hasattr(optimizer, "apply_gradients") or _trained_with.get(model) is type(optimizer):
         return
     _trained_with[model] = type(optimizer)
-    if _has_distributed_part(optimizer):
+    if has_distributed_part(optimizer):
         model.train_function = None  # It may have been traced without the reduction.
         _distributed_models.add(model)
         _turn_xla_off(model)
@@ -148,12 +143,56 @@ def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
         setattr(loss, LOSS_SCALE, scaler.dynamic_scale if scaler.built else scaler.initial_scale)
 
 
+def _save_plain_classes(library: Any) -> None:
+    """Makes Keras describe a distributed optimizer by its plain class."""
+    original = library.serialize_with_public_class
+
+    @functools.wraps(original)
+    def patched(cls: Any, *arguments: Any, **options: Any) -> Any:
+        return original(getattr(cls, "_horovod_base", cls), *arguments, **options)
+
+    library.serialize_with_public_class = patched
+
+
+def _layers_of_horovod(package: Any) -> dict[str, Any]:
+    """Returns Horovod's layers by their names in a file, if they are of this package of Keras."""
+    from ..tensorflow.sync_batch_norm import SyncBatchNormalization as layer
+
+    return {layer.__name__: layer} if issubclass(layer, package.layers.Layer) else {}
+
+
+def _load_layers(package: Any, sources: str, is_keras_3: bool) -> None:
+    """Makes Keras know Horovod's layers like its own, so that a program's classes come first."""
+    if not is_keras_3:
+        library: Any = importlib.import_module(f"{sources}.layers.serialization")
+        _after(
+            library,
+            "populate_deserializable_objects",
+            lambda *_: library.LOCAL.ALL_OBJECTS.update(_layers_of_horovod(package)),
+        )
+        return
+    library = importlib.import_module(f"{sources}.saving.object_registration")
+    original = library.get_registered_object
+
+    @functools.wraps(original)
+    def patched(name: Any, *arguments: Any, **options: Any) -> Any:
+        found = original(name, *arguments, **options)
+        if found is None and name == "SyncBatchNormalization":
+            return _layers_of_horovod(package).get(name)
+        return found
+
+    library.get_registered_object = patched
+
+
 def _patch_files(package: Any, is_keras_3: bool) -> None:
     """Adds Tersum's entries to each of Keras's formats. It takes private names of Keras."""
     _after(package.Model, "get_compile_config", _files.compile_config_made)
     _after(package.Model, "compile_from_config", _files.compile_config_used)
     sources = package.Model.__module__.rsplit(".", 2)[0]  # such as keras.src, tf_keras.src or keras
+    _save_plain_classes(importlib.import_module(f"{sources}.saving.serialization_lib"))
     library = importlib.import_module(f"{sources}.saving.saving_lib")
+    _after(library, "serialize_keras_object", _files.model_described)
+    _after(library, "deserialize_keras_object", _files.model_rebuilt)
     _after(library, "_save_state", _files.state_saved)
     _after(library, "_load_state", _files.state_loaded)
     older = "legacy.saving.legacy_h5_format" if is_keras_3 else "saving.legacy.hdf5_format"
@@ -163,6 +202,7 @@ def _patch_files(package: Any, is_keras_3: bool) -> None:
     if package.backend.backend() == "tensorflow":
         from . import _trackable
 
+        _load_layers(package, sources, is_keras_3)
         model = package.Model
         model._trackable_children = _trackable.with_child(model._trackable_children)
         model._lookup_dependency = _trackable.finding_child(model._lookup_dependency)

@@ -2,22 +2,36 @@
 
 from __future__ import annotations
 
+import pickle
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
+
+from tersum._exchange.replicas import WAIVER
+from tersum._settings import variable as setting
 
 from .. import _job
 from .._basics import not_built
 from .._host.replicas import coming_broadcasts
 from .._host.sources import source_of
-from .._objects import allgather_object
 from ..common.process_sets import global_process_set
-from ._backend import keras, to_numpy, wait_for_steps, weights_of
+from ._adapted import adapted_states, set_adapted_states
+from ._backend import (
+    assign,
+    has_sessions,
+    keras,
+    optimizers_of,
+    to_numpy,
+    variables_among,
+    wait_for_steps,
+    weights_of,
+)
 from ._collectives import broadcast_variables
 from ._distributed import Distributed, reducer_of
 from ._optimizer import innermost, is_of_class
+from ._present import gathered
 
 __all__ = [
     "BestModelCheckpoint",
@@ -53,9 +67,9 @@ def state_of(optimizer: Any) -> list[Any]:
 class BroadcastGlobalVariablesCallback(_Callback):
     """Gives all ranks the weights and the optimizer's state of rank `root_rank`.
 
-    It does so when training begins, and again after the first batch, which may have created
-    variables. It raises an error if the next batch changes weights differently on the ranks,
-    because nothing averages their gradients.
+    It does so when training begins, together with what preprocessing layers have adapted to, and
+    again after the first batch, which may have created variables. It raises an error if the next
+    batch changes weights differently on the ranks, because nothing averages their gradients.
 
     local_variables: the variables that each rank keeps for itself.
     device: it has no effect.
@@ -87,12 +101,11 @@ class BroadcastGlobalVariablesCallback(_Callback):
         source_of(var).may_differ = True
 
     def _shared(self, variables: list[Any]) -> list[Any]:
-        return [variable for variable in variables if source_of(variable) not in self._local]
+        return [v for v in variables_among(variables) if source_of(v) not in self._local]
 
     def _groups(self) -> list[list[Any]]:
         """Returns the shared weights, and the state of each optimizer of the model."""
-        members = vars(self.model).values()
-        optimizers = {id(m): m for m in members if hasattr(type(m), "apply_gradients")}.values()
+        optimizers = {id(one): one for one in optimizers_of(self.model).values()}.values()
         for optimizer in optimizers:
             if isinstance(optimizer, Distributed):
                 self._local |= reducer_of(optimizer).local
@@ -102,57 +115,91 @@ class BroadcastGlobalVariablesCallback(_Callback):
             return [weights, *states]
         return [weights, *map(state_of, optimizers)]
 
-    def _gathered(self, value: Any) -> list[Any]:
-        wait_for_steps()
-        return allgather_object(value, process_set=self.process_set)
+    def _root_among(self, present: Collection[int]) -> int:
+        has_joined = self.root_rank in self.process_set.ranks and self.root_rank not in present
+        return min(present) if has_joined else self.root_rank
+
+    def _broadcast(self, variables: list[Any], present: Collection[int]) -> None:
+        """Broadcasts among the ranks that have not joined."""
+        if len(present) == self.process_set.size():
+            broadcast_variables(variables, self.root_rank, self.process_set)
+            return
+        root = self._root_among(present)
+        arrays = list(map(to_numpy, variables)) if _job.rank() == root else None
+        for variable, array in zip(variables, gathered(arrays, self.process_set)[root]):
+            assign(variable, array)
+
+    def _share_adapted_states(self) -> None:
+        """Gives the ranks that have adapted to other data the state of the root's layers."""
+        states = adapted_states(self.model)
+        digests = gathered(zlib.crc32(pickle.dumps(states)), self.process_set)
+        if len(set(digests.values())) > 1:
+            root = self._root_among(digests)
+            states = gathered(states if _job.rank() == root else None, self.process_set)[root]
+            if digests[_job.rank()] != digests[root]:
+                set_adapted_states(self.model, states)
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Broadcasts what exists on all ranks, so that the first step has the same weights."""
-        self.broadcast_done = False
+        self.broadcast_done, self._reductions = False, {}
+        coming_broadcasts.add(self)
         model = self.model
         is_built = getattr(model.optimizer, "built", None)
         # If only one rank has loaded a checkpoint, the others need a place for its state.
-        if any(self._gathered(is_built)) and is_built is False and model.built:
+        if any(gathered(is_built, self.process_set).values()) and is_built is False and model.built:
             if hasattr(model.optimizer, "stateless_apply"):
                 model.optimizer.build(model.trainable_variables)
+        # Horovod broadcasts only there, so a library may register local variables just before.
+        own = BroadcastGlobalVariablesCallback.on_batch_end
+        if getattr(self.on_batch_end, "__func__", None) is not own:
+            return
         groups = self._groups()
-        counts = self._gathered([len(group) for group in groups])
-        is_complete = [len(set(lengths)) == 1 for lengths in zip(*counts)]
+        if not any(gathered(bool(self._local), self.process_set).values()):
+            self._share_adapted_states()
+        counts = gathered([len(group) for group in groups], self.process_set)
+        is_complete = [len(set(lengths)) == 1 for lengths in zip(*counts.values())]
         complete = [group if is_so else [] for group, is_so in zip(groups, is_complete)]
-        broadcast_variables(sum(complete, []), self.root_rank, self.process_set)
+        self._broadcast(sum(complete, []), counts)
         self._note_as_equal(complete[0])
-        coming_broadcasts.add(self)
 
     def on_train_end(self, logs: Any = None) -> None:
         """Notes that no broadcast follows, if there was no batch."""
         coming_broadcasts.discard(self)
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        """Calls on_batch_end(), which libraries replace."""
+        self.on_batch_end(batch, logs)
+
+    def on_batch_end(self, batch: int, logs: Any = None) -> None:
         """Broadcasts everything after the first batch, and checks the first two batches."""
-        if self._reductions is None:
+        if self.broadcast_done and self._reductions is None:
             return
         wait_for_steps()
         coming_broadcasts.discard(self)
         groups = self._groups()
-        self._check_that_gradients_are_reduced(self._reductions)
+        present = self._check_that_gradients_are_reduced(self._reductions or {})
         self._reductions = None
         if not self.broadcast_done:
-            broadcast_variables(sum(groups, []), self.root_rank, self.process_set)
+            self._broadcast(sum(groups, []), present)
             self._note_as_equal(groups[0])
             self.broadcast_done = True
 
     def _note_as_equal(self, weights: list[Any]) -> None:
         self._reductions = {source: source.reductions for source in map(source_of, weights)}
 
-    def _check_that_gradients_are_reduced(self, reductions: dict[Any, int]) -> None:
-        """Raises RuntimeError on all ranks if the last batch has trained a variable locally."""
+    def _check_that_gradients_are_reduced(self, reductions: dict[Any, int]) -> Collection[int]:
+        """Raises RuntimeError on all ranks if the last batch has trained a variable locally.
+
+        It returns the ranks that have not joined.
+        """
         trainable = self._shared(weights_of(self.model, "trainable_weights"))
         checksums = {
             index: zlib.crc32(to_numpy(variable).tobytes())
             for index, variable in enumerate(trainable)
             if reductions.get(source_of(variable)) == source_of(variable).reductions
         }
-        answers = self._gathered(checksums)
+        by_rank = gathered(checksums, self.process_set)
+        answers = by_rank.values()
         for index in sorted(set.intersection(*map(set, answers))):
             if len({answer[index] for answer in answers}) > 1:
                 raise RuntimeError(
@@ -161,12 +208,14 @@ class BroadcastGlobalVariablesCallback(_Callback):
                     "hvd.DistributedOptimizer(), load with hvd.load_model(), or list the variable "
                     "in the callback's local_variables"
                 )
+        return by_rank
 
 
 class MetricAverageCallback(_Callback):
-    """Replaces each metric of an epoch by its average over the ranks that have it.
+    """Gives all ranks each metric of an epoch, as its average over the ranks that have it.
 
-    Put it before the callbacks that read metrics. `device` has no effect.
+    Put it before the callbacks that read metrics. It raises an error if a callback has given the
+    ranks different learning rates. `device` has no effect.
     """
 
     def __init__(self, device: str = "", process_set: Any = global_process_set) -> None:
@@ -176,12 +225,35 @@ class MetricAverageCallback(_Callback):
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         """Averages `logs` in place."""
         arrays = {name: to_numpy(value) for name, value in (logs or {}).items()}
-        own = {name: array for name, array in arrays.items() if array.dtype.kind in "iuf"}
-        wait_for_steps()
-        answers = allgather_object(own, process_set=self.process_set)
-        for name in own:
-            mean = np.mean([answer[name] for answer in answers if name in answer], 0, np.float64)
+        own = {name: array for name, array in arrays.items() if array.dtype.kind in "biuf"}
+        answers = gathered((own, self._rate()), self.process_set)
+        _check_rates({rank: rate for rank, (_, rate) in answers.items()})
+        metrics = [part for part, _ in answers.values()]
+        for name in dict.fromkeys(name for part in metrics for name in part if logs is not None):
+            mean = np.mean([part[name] for part in metrics if name in part], 0, np.float64)
             logs[name] = mean if mean.ndim else float(mean)
+
+    def _rate(self) -> float | None:
+        """Returns the learning rate, if callbacks can set it and these ranks must share it."""
+        optimizer = getattr(self.model, "optimizer", None)
+        if not isinstance(optimizer, Distributed) or setting(WAIVER) == "0":
+            return None
+        rate: Any = getattr(optimizer, "learning_rate", None)
+        is_shared = reducer_of(optimizer).options.process_set.ranks == self.process_set.ranks
+        return float(to_numpy(rate)) if is_shared and hasattr(rate, "assign") else None
+
+
+def _check_rates(rates: dict[int, float | None]) -> None:
+    if None in rates.values():
+        return
+    first = min(rates)
+    for rank, rate in rates.items():
+        if rate != rates[first]:
+            raise RuntimeError(
+                f"the learning rate is {rates[first]:g} on rank {first} and {rate:g} on rank "
+                f"{rank}, so the replicas diverge: give all ranks the callbacks that set it, and "
+                "put MetricAverageCallback before those that read metrics such as val_loss"
+            )
 
 
 def _velocities(optimizer: Any) -> list[Any]:
@@ -254,7 +326,8 @@ class LearningRateScheduleCallback(_Callback):
         optimizer.learning_rate = rate
         if self.momentum_correction and before and self._rate() != before:
             for velocity in _velocities(optimizer):
-                velocity.assign(velocity * (rate / before))
+                value = to_numpy(velocity) if has_sessions() else velocity
+                assign(velocity, value * (rate / before))
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         """Adds the learning rate to `logs`, as "lr"."""

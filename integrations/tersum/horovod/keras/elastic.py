@@ -7,7 +7,7 @@ from typing import Any
 
 from .._basics import not_built
 from .._objects import broadcast_object
-from ._backend import to_numpy
+from ._backend import to_numpy, variables_among
 from ._collectives import broadcast_variables
 from .callbacks import state_of
 
@@ -40,7 +40,7 @@ class KerasState:
         self.commit()
 
     def _variables(self) -> list[Any]:
-        return [*self.model.weights, *state_of(self.optimizer)]
+        return [*variables_among(self.model.weights), *state_of(self.optimizer)]
 
     def _values(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in self._names}

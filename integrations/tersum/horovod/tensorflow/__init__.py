@@ -10,14 +10,24 @@ Example:
 
 # ruff: noqa: F401, F403
 from .._common import *
-from . import compression, elastic, util
+from . import compression, elastic, functions, util
 from ._gradients import (
     DistributedGradientTape,
     DistributedOptimizer,
     PartialDistributedGradientTape,
+    _DistributedGradientTape,
+    _make_allreduce_grads_fn,
 )
 from ._sessions import BroadcastGlobalVariablesHook, broadcast_object_fn
+from ._sessions import DistributedOptimizer as _DistributedOptimizer
+from .gradient_aggregation import LocalGradientAggregationHelper
 from .mpi_ops import (
+    _allreduce,
+    _allreduce_cond,
+    _grouped_allreduce,
+    _grouped_allreduce_cond,
+    _grouped_reducescatter,
+    _reducescatter,
     allgather,
     allreduce,
     alltoall,
@@ -25,9 +35,11 @@ from .mpi_ops import (
     broadcast_,
     broadcast_global_variables,
     broadcast_variables,
+    check_num_rank_power_of_2,
     grouped_allgather,
     grouped_allreduce,
     grouped_reducescatter,
+    handle_average_backwards_compatibility,
     join,
     local_rank_op,
     local_size_op,
@@ -37,4 +49,4 @@ from .mpi_ops import (
     size_op,
 )
 from .sync_batch_norm import SyncBatchNormalization
-from .util import _executing_eagerly
+from .util import _cache, _executing_eagerly, _make_subgraph, refs_to_vars, vars_to_refs

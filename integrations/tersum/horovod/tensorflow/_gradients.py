@@ -11,22 +11,34 @@ from .._bridges.tensorflow import tf
 from .._compression import Compression
 from .._host.options import Options, check_groups
 from .._host.reducer import Reducer
-from .._host.sources import known_source, source_of
+from .._host.sources import source_of
 from ..common.process_sets import global_process_set
 from ..keras import _optimizer, _patches
+from ..keras._reducing import WithReducer, reduce_pass
 from . import _sessions
 from .mpi_ops import differentiable, grouped_allreduce
 
+_RECORDING = frozenset(vars(tf.GradientTape()))  # the names of a plain tape's attributes
 
-class _Tape(tf.GradientTape):
-    """A view of a tape, whose gradient() reduces. Either of the two can record."""
 
-    __slots__ = ("_local_tape", "_reducer")
+class _DistributedGradientTape(WithReducer, tf.GradientTape):
+    """A view of a tape, whose gradient() reduces. Either of the two can record.
+
+    They share what the plain tape knows of its recording, and nothing that a program adds.
+    """
 
     def __init__(self, tape: Any, options: Options) -> None:
-        object.__setattr__(self, "__dict__", vars(tape))
-        self._local_tape = getattr(tape, "_local_tape", tape)
-        self._reducer = Reducer(options, bridge.to_tensor, is_tape=True)
+        vars(self)["_local_tape"] = getattr(tape, "_local_tape", tape)
+        self._reduce_with(Reducer(options, bridge.to_tensor, is_tape=True))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_local_tape"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in _RECORDING:
+            setattr(self._local_tape, name, value)
+        else:
+            vars(self)[name] = value
 
     def register_local_source(self, source: Any) -> None:
         """Leaves a variable to each rank: its gradient is not reduced."""
@@ -52,11 +64,14 @@ class _Tape(tf.GradientTape):
             unconnected_gradients = use_generic_names
         local = self._local_tape.gradient(target, sources, output_gradients, unconnected_gradients)
         variables = tf.nest.flatten(sources)
-        if self._reducer.is_alone(map(known_source, variables)):
-            return local
         gradients, scale = tf.nest.flatten(local), getattr(target, LOSS_SCALE, 1.0)
-        _, results = bridge.reduce(self._reducer, variables, variables, gradients, scale, False)
-        self._connect(variables, gradients, results)
+
+        def send(*lists: list[Any]) -> Any:
+            return self._allreduce_grads(*lists, use_generic_names is True)
+
+        _, results = reduce_pass(self._reducer, send, variables, gradients, scale, False)
+        if not self._reducer.is_alone():
+            self._connect(variables, gradients, results)
         return tf.nest.pack_sequence_as(local, results)
 
     def _connect(self, sources: list[Any], gradients: list[Any], results: list[Any]) -> None:
@@ -131,7 +146,7 @@ def DistributedGradientTape(
     check_groups(num_groups, groups)
     _patches.install()
     options = compression, sparse_as_dense, op, gradient_predivide_factor, process_set
-    return _Tape(gradtape, Options(*options, scale_local_gradients))
+    return _DistributedGradientTape(gradtape, Options(*options, scale_local_gradients))
 
 
 @without_autograph
@@ -143,6 +158,22 @@ def PartialDistributedGradientTape(
     for variable in _optimizer.variables_of(local_layers):
         tape.register_local_source(variable)
     return tape
+
+
+def _make_allreduce_grads_fn(
+    name: str,
+    device_dense: str,
+    device_sparse: str,
+    compression: Any,
+    sparse_as_dense: bool,
+    op: int = Average,
+    gradient_predivide_factor: float = 1.0,
+    groups: Any = None,
+    process_set: Any = global_process_set,
+) -> Any:
+    """Returns the _allreduce_grads() of a tape, with which libraries build their own optimizers."""
+    options = compression, sparse_as_dense, op, gradient_predivide_factor, process_set
+    return _DistributedGradientTape(tf.GradientTape(), Options(*options, True))._allreduce_grads
 
 
 def DistributedOptimizer(

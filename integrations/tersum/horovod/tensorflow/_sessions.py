@@ -14,6 +14,7 @@ from .._host.reducer import Reducer
 from .._host.sources import Source, source_of
 from .._objects import broadcast_object
 from ..common.process_sets import global_process_set
+from ..keras._reducing import WithReducer, reduce_pass
 from .mpi_ops import broadcast_global_variables
 
 
@@ -47,7 +48,7 @@ class BroadcastGlobalVariablesHook(tf.compat.v1.train.SessionRunHook):
         session.run(self.bcast_op)
 
 
-class DistributedOptimizer(tf.compat.v1.train.Optimizer):
+class DistributedOptimizer(WithReducer, tf.compat.v1.train.Optimizer):
     """Wraps an optimizer of tf.compat.v1.train, and reduces in compute_gradients()."""
 
     def __init__(
@@ -56,7 +57,7 @@ class DistributedOptimizer(tf.compat.v1.train.Optimizer):
         super().__init__(use_locking, name or f"Distributed{type(optimizer).__name__}")
         self._optimizer = optimizer
         self._track_trackable(optimizer, "optimizer")
-        self._reducer = Reducer(options, bridge.to_tensor, is_tape=False)
+        self._reduce_with(Reducer(options, bridge.to_tensor, is_tape=False))
         # For each variable that compute_gradients() has seen, whether that pass ends a step.
         self._is_due: dict[Source, Any] = {}
 
@@ -70,13 +71,10 @@ class DistributedOptimizer(tf.compat.v1.train.Optimizer):
 
     def _reduce(self, pairs: Sequence[Any], applies: bool) -> tuple[Any, list[Any]]:
         gradients, variables = [pair[0] for pair in pairs], [pair[1] for pair in pairs]
-        is_each_step = self._reducer.options.passes == 1
-        if not pairs or (is_each_step and self._reducer.is_alone(map(source_of, variables))):
-            return True, list(pairs)
-        is_due, reduced = bridge.reduce(
-            self._reducer, variables, variables, gradients, 1.0, applies
+        is_due, reduced = reduce_pass(
+            self._reducer, self._allreduce, variables, gradients, 1.0, applies
         )
-        return is_each_step or is_due, list(zip(reduced, variables))
+        return is_due, list(zip(reduced, variables))
 
     @without_autograph
     def compute_gradients(self, *arguments: Any, **options: Any) -> list[Any]:

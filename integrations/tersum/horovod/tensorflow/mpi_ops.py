@@ -17,12 +17,17 @@ from .. import _elastic, _environment, _job
 from .._basics import OPERATORS, Adasum, Average, Sum, operator_of
 from .._bridges import without_autograph
 from .._bridges.tensorflow import tf
+from .._common import *  # noqa: F403 (libraries import rank() and the like from here)
 from .._compression import Compression
 from .._operator import collectives, graphs, host
 from .._operator.collectives import Call
 from ..common.process_sets import global_process_set
+from ..common.util import num_rank_is_power_2
+from ..keras._backend import variables_among
 
 Tensors = list[Any]
+check_num_rank_power_of_2 = num_rank_is_power_2
+handle_average_backwards_compatibility = operator_of
 
 
 def _refusal(message: str) -> Any:
@@ -68,7 +73,7 @@ def _compressed(
     return [compression.decompress(result, context) for result, (_, context) in zip(results, pairs)]
 
 
-def _allreduce(
+def _reduced(
     tensors: Tensors, op: int, scales: tuple[float, float], process_set: Any, name: str | None
 ) -> Tensors:
     if op == Adasum:
@@ -112,7 +117,7 @@ def grouped_allreduce(
     reduced = _compressed(
         compression,
         [results[index] for index in dense],
-        lambda inputs: _allreduce(inputs, reduction, scales, process_set, name),
+        lambda inputs: _reduced(inputs, reduction, scales, process_set, name),
     )
     for index, result in zip(dense, reduced):
         results[index] = result
@@ -187,7 +192,7 @@ def broadcast_(
     process_set: Any = global_process_set,
 ) -> Tensors:
     """Gives the variables the values that they have on `root_rank`, and returns these values."""
-    variables = list(variables)
+    variables = variables_among(variables)
     values = _broadcast(variables, root_rank, name, process_set)
     assigned = [variable.assign(value) for variable, value in zip(variables, values)]
     if not _has_sessions():
@@ -238,7 +243,7 @@ def alltoall(
     return result if splits is None else (result, tf.cast(rows[0], tf.int32))
 
 
-def _reducescatter(
+def _scattered(
     tensors: Tensors, op: int, scales: tuple[float, float], process_set: Any, name: str | None
 ) -> Tensors:
     if op not in (Average, Sum):
@@ -260,7 +265,7 @@ def grouped_reducescatter(
 ) -> Tensors:
     """Does reducescatter() for several tensors at once."""
     options = op, (prescale_factor, postscale_factor), process_set, name
-    return _compressed(compression, list(tensors), lambda inputs: _reducescatter(inputs, *options))
+    return _compressed(compression, list(tensors), lambda inputs: _scattered(inputs, *options))
 
 
 @without_autograph
@@ -278,6 +283,57 @@ def reducescatter(
     """Combines the tensors of all ranks, and returns this rank's share of the rows."""
     options = compression, op, process_set, prescale_factor, postscale_factor, name
     return grouped_reducescatter([tensor], "", *options)[0]
+
+
+@without_autograph
+def _grouped_allreduce(
+    tensors: Sequence[Any],
+    name: str | None = None,
+    op: int = Sum,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+    ignore_name_scope: bool = False,
+    process_set: Any = global_process_set,
+) -> Tensors:
+    """Is Horovod's inner call, which libraries use like the next three. They sum by default."""
+    return _reduced(list(tensors), op, (prescale_factor, postscale_factor), process_set, name)
+
+
+@without_autograph
+def _allreduce(tensor: Any, *arguments: Any, **options: Any) -> Any:
+    return _grouped_allreduce([tensor], *arguments, **options)[0]
+
+
+@without_autograph
+def _grouped_reducescatter(
+    tensors: Sequence[Any],
+    name: str | None = None,
+    op: int = Sum,
+    ignore_name_scope: bool = False,
+    process_set: Any = global_process_set,
+    prescale_factor: float = 1.0,
+    postscale_factor: float = 1.0,
+) -> Tensors:
+    return _scattered(list(tensors), op, (prescale_factor, postscale_factor), process_set, name)
+
+
+@without_autograph
+def _reducescatter(tensor: Any, *arguments: Any, **options: Any) -> Any:
+    return _grouped_reducescatter([tensor], *arguments, **options)[0]
+
+
+def _among_several(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `call` as one that leaves its input alone on a rank that has no peers for it."""
+
+    def conditional(tensors: Any, *arguments: Any, **options: Any) -> Any:
+        process_set = options.get("process_set", global_process_set)
+        has_peers = process_set.included() and process_set.size() > 1
+        return call(tensors, *arguments, **options) if has_peers else tensors
+
+    return without_autograph(conditional)
+
+
+_allreduce_cond, _grouped_allreduce_cond = map(_among_several, (allreduce, grouped_allreduce))
 
 
 @without_autograph
