@@ -6,6 +6,7 @@ import horovod.keras as hvd
 import numpy as np
 import pytest
 from keras_support import (
+    BACKEND,
     BATCH,
     IS_KERAS_3,
     RANK,
@@ -23,6 +24,7 @@ from keras_support import (
 
 SGD, LossScaleOptimizer = keras.optimizers.SGD, keras.mixed_precision.LossScaleOptimizer
 KINDS = {"new": SGD} if IS_KERAS_3 else {"new": SGD, "legacy": keras.optimizers.legacy.SGD}
+stateful_scaler = pytest.mark.skipif(BACKEND == "jax", reason="Keras scales there only statelessly")
 all_kinds = pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 
 
@@ -47,6 +49,7 @@ def test_each_wrapping_gives_a_new_optimizer_and_leaves_the_given_one_plain(kind
     assert step(template) == -2 * (RANK + 1)
 
 
+@stateful_scaler
 @all_kinds
 def test_two_wrappings_of_a_scaler_share_nothing(kind):
     template = LossScaleOptimizer(kind(1.0), initial_scale=4.0)
@@ -63,7 +66,7 @@ def test_two_wrappings_of_several_optimizers_share_nothing():
 
 
 @all_kinds
-@pytest.mark.parametrize("scales", [False, True])
+@pytest.mark.parametrize("scales", [False, pytest.param(True, marks=stateful_scaler)])
 def test_a_program_that_ignores_the_result_averages_with_its_own_optimizer(kind, scales):
     optimizer = kind(1.0)
     used = LossScaleOptimizer(optimizer, initial_scale=1.0) if scales else optimizer
@@ -122,7 +125,7 @@ def test_libraries_know_a_distributed_optimizer_and_files_do_not(kind):
     assert type(optimizer).__module__ == "horovod._keras" and "horovod._keras" in str(optimizer)
     assert optimizer.process_set is hvd.global_process_set
     assert keras.optimizers.serialize(optimizer) == keras.optimizers.serialize(plain)
-    if keras.backend.backend() == "tensorflow":
+    if BACKEND == "tensorflow":
         assert len(optimizer.variables()) == len(optimizer.variables)
 
 

@@ -39,8 +39,8 @@ def _plain_momentum(optimizer: Any) -> float | None:
 def _options(optimizer: Any, compression: Any, **chosen: Any) -> Options:
     """Returns the options for an optimizer. Those that are not chosen have Horovod's defaults."""
     defaults = Options(compression, False, Average, 1.0, global_process_set, True)
-    own = {"momentum": _plain_momentum(innermost(optimizer)), "has_muon": has_muon(optimizer)}
-    return dataclasses.replace(defaults, **own, **chosen)
+    momentum = _plain_momentum(innermost(optimizer))
+    return dataclasses.replace(defaults, momentum=momentum, has_muon=has_muon(optimizer), **chosen)
 
 
 def _distribute(optimizer: Any, reducer: Reducer) -> None:

@@ -112,8 +112,8 @@ def _training_begins(model: Any) -> None:
     if needs_wrapper and _job.is_initialized() and _job.size() > 1:
         warnings.warn(
             f"{model.name} has no DistributedOptimizer, so each rank trains it alone, and the "
-            "replicas diverge: wrap the optimizer of each compile(), and load with "
-            "hvd.load_model()",
+            "replicas diverge: pass each compile() the result of hvd.DistributedOptimizer(), and "
+            "load with hvd.load_model()",
             stacklevel=2,
         )
 

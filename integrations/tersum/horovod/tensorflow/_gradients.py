@@ -28,7 +28,7 @@ class _DistributedGradientTape(WithReducer, tf.GradientTape):
     """
 
     def __init__(self, tape: Any, options: Options) -> None:
-        vars(self)["_local_tape"] = getattr(tape, "_local_tape", tape)
+        self._local_tape = getattr(tape, "_local_tape", tape)
         self._reduce_with(Reducer(options, bridge.to_tensor, is_tape=True))
 
     def __getattr__(self, name: str) -> Any:
@@ -38,7 +38,7 @@ class _DistributedGradientTape(WithReducer, tf.GradientTape):
         if name in _RECORDING:
             setattr(self._local_tape, name, value)
         else:
-            vars(self)[name] = value
+            object.__setattr__(self, name, value)
 
     def register_local_source(self, source: Any) -> None:
         """Leaves a variable to each rank: its gradient is not reduced."""
@@ -66,8 +66,8 @@ class _DistributedGradientTape(WithReducer, tf.GradientTape):
         variables = tf.nest.flatten(sources)
         gradients, scale = tf.nest.flatten(local), getattr(target, LOSS_SCALE, 1.0)
 
-        def send(*lists: list[Any]) -> Any:
-            return self._allreduce_grads(*lists, use_generic_names is True)
+        def send(grads: list[Any], vars: list[Any]) -> Any:
+            return self._allreduce_grads(grads, vars, use_generic_names is True)
 
         _, results = reduce_pass(self._reducer, send, variables, gradients, scale, False)
         if not self._reducer.is_alone():

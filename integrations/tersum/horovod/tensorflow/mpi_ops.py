@@ -333,7 +333,8 @@ def _among_several(call: Callable[..., Any]) -> Callable[..., Any]:
     return without_autograph(conditional)
 
 
-_allreduce_cond, _grouped_allreduce_cond = map(_among_several, (allreduce, grouped_allreduce))
+_allreduce_cond = _among_several(allreduce)
+_grouped_allreduce_cond = _among_several(grouped_allreduce)
 
 
 @without_autograph
