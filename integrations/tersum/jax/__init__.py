@@ -8,7 +8,6 @@ Example:
 """
 
 from ._collectives import all_gather, all_reduce, all_to_all, barrier, broadcast, reduce_scatter
-from ._devices import take_own_gpus as _take_own_gpus
 from ._job import init, rank, shutdown, size
 from ._transformation import (
     AverageState,
@@ -35,5 +34,3 @@ __all__ = [
     "state_dict",
     "statistics",
 ]
-
-_take_own_gpus()

@@ -1,4 +1,4 @@
-"""Keeps the residuals on the host consistent with optax's immutable optimizer state.
+"""Keeps the residuals consistent with optax's immutable optimizer state.
 
 Each step puts a new number, the "stamp", into the optimizer state, and stays provisional. If the
 next call passes that stamp, the program has kept the step. If it passes the previous stamp, the
@@ -8,11 +8,11 @@ but each k-th.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
-import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,14 +22,14 @@ from .._communicator import Communicator
 from .._exchange.kept import KeptExchange
 from .._exchange.replicas import compare, table_of
 from .._library import InvalidArgument
+from .._xla.buffers import Buffer
+from .._xla.private import Arrays
 from . import _job
-from ._exchange import Exchange
-from ._private import Arrays
+from ._exchange import Choice, Exchange
 from ._trees import Leaf, byte_count
 
 FIRST_STAMP = 0
 COUNTERS = ("steps", "dropped_steps", "sent_bytes", "dense_bytes", "slices", "overdrawn_slices")
-_STAMPED_BYTES = 16384  # how many bytes of each leaf go into the stamp
 _Velocities = dict[str, NDArray[Any]]
 
 
@@ -44,22 +44,19 @@ class Saved(NamedTuple):
     velocities: _Velocities
 
 
-def _next_stamp(stamp: int, results: Arrays) -> int:
+def _next_stamp(stamp: int, mixed: int) -> int:
     """Returns the 32-bit number that identifies a step in the optimizer state, its "stamp".
 
-    It hashes the previous `stamp` and the first 16 KiB of each averaged gradient in `results`, so
-    it is equal on all ranks and in a resumed run. It is never `stamp` or FIRST_STAMP.
+    `mixed` is a hash of the previous `stamp` and of the step's results, so it is equal on all ranks
+    and in a resumed run. The result is never `stamp` or FIRST_STAMP.
     """
-    mixed = stamp
-    for result in results:
-        mixed = zlib.crc32(result.reshape(-1).view(np.uint8)[:_STAMPED_BYTES].data, mixed)
     while mixed in (stamp, FIRST_STAMP):
         mixed = (mixed + 1) % 2**32
     return mixed
 
 
 class Averager:
-    """Averages the gradients of one average_gradients() on the host, and keeps their residuals.
+    """Averages the gradients of one average_gradients(), and keeps their residuals.
 
     A "stamp" is a number in the optimizer state that identifies the step which produced that state.
     A step stays provisional until a later stamp shows whether the program has kept or dropped it.
@@ -69,8 +66,8 @@ class Averager:
         self, compressor: str | None, rules: Mapping[str, str], momentum: float | None
     ) -> None:
         """Stores the arguments of average_gradients(). Nothing is sent before the first step."""
-        self._choice = (compressor, dict(rules), momentum)
-        self._lock = threading.Lock()
+        self._choice = Choice(compressor, dict(rules), momentum)
+        self._lock = threading.RLock()
         self._exchange: Exchange | None = None
         self._residuals = KeptExchange()
         # Loaded velocities. They and the loaded residuals are applied in the next step.
@@ -81,38 +78,66 @@ class Averager:
         # The stamp with which a tree's first step began, or None once its replicas have agreed.
         self._first_stamps: dict[Sequence[Leaf], int | None] = {}
 
-    def step(
-        self, leaves: Sequence[Leaf], arrays: Arrays, stamp: int, skipped: int, has_params: bool
-    ) -> int:
-        """Averages `arrays` over all ranks in place, and returns a stamp that identifies the step.
+    def begin(
+        self, leaves: Sequence[Leaf], first: Arrays, depths: Sequence[int], on_device: bool
+    ) -> None:
+        """Begins a step for the gradients that `leaves` describe. It is collective and blocks.
 
-        It is collective and blocks. It raises Mismatch if the ranks' calls differ, and
-        InvalidArgument if `stamp` does not belong to the residuals. With no arrays it returns
-        `stamp`.
+        It raises Mismatch if the ranks' calls differ, and InvalidArgument if the stamp does not
+        belong to the residuals. The last two arguments are those of Step.begin().
 
-        leaves: The name, shape and dtype of each array.
-        stamp: The number in the optimizer state that the program has passed. If it is the result of
-            the last step, that step is committed. If it is that step's input, it is rolled back.
-        skipped: How many steps an enclosing optax.apply_if_finite() has skipped. It is only
-            compared between ranks, and so is `has_params`.
+        first: Three scalars. The stamp is the number in the optimizer state that the program has
+            passed. If it is the result of the last step, that step is committed. If it is that
+            step's input, it is rolled back. The others are only compared between ranks: how many
+            steps an enclosing optax.apply_if_finite() has skipped, and whether update() has the
+            parameters.
         """
-        world = _job.world()
+        world, (stamp, skipped, has_params) = _job.world(), map(int, first)
         with self._lock:
             lines = [
                 *self._describe(leaves, stamp, skipped),
                 f"{'' if has_params else 'no '}params",
             ]
-            self._counters["sent_bytes"] += _job.agree(world, lines)
+            on_device = _job.agree(world, lines, on_device)
+            self._counters["sent_bytes"] += _job.AGREED_BYTES * (world.size - 1)
             if not leaves:
-                return stamp
-            exchange = self._exchange_for(world, leaves, stamp)
-            self._committed_stamp = stamp
+                return
+            exchange = self._exchange_for(world, leaves, stamp, depths, on_device)
+            exchange.begin()
+            self._committed_stamp, self._provisional_stamp = stamp, None
             if stamp == FIRST_STAMP or leaves not in self._first_stamps:
                 self._first_stamps[leaves] = stamp
-            exchange.average(arrays)
-            self._provisional_stamp = _next_stamp(stamp, arrays)
+            _job.open_step.append(exchange.rollback)
+
+    @contextlib.contextmanager
+    def _in_step(self) -> Iterator[Exchange]:
+        """Yields the exchange of the step that has begun. An error rolls that step back."""
+        with self._lock:
+            if self._exchange is None or not _job.open_step:
+                raise InvalidArgument(
+                    "the step of average_gradients() has been rolled back: call Tersum from a "
+                    "single thread"
+                )
+            try:
+                yield self._exchange
+            except BaseException:
+                _job.drop_open_step()
+                raise
+
+    def offer(self, index: int, gradient: Buffer) -> None:
+        """Starts to average the gradient of a leaf, and does not wait."""
+        with self._in_step() as exchange:
+            exchange.offer(index, gradient)
+
+    def finish(self, gradients: Sequence[Buffer]) -> int:
+        """Overwrites all gradients by their averages, and returns the step's stamp. It blocks."""
+        with self._in_step() as exchange:
+            exchange.finish(gradients)
+            stamp, size = self._committed_stamp, exchange.world.size
+            self._provisional_stamp = _next_stamp(stamp, exchange.hash_of(gradients, stamp))
+            _job.open_step.clear()
             self._counters["steps"] += 1
-            self._counters["dense_bytes"] += 2 * (world.size - 1) * byte_count(leaves) // world.size
+            self._counters["dense_bytes"] += 2 * (size - 1) * byte_count(exchange.leaves) // size
             return self._provisional_stamp
 
     def must_check(self, leaves: Sequence[Leaf], stamp: int) -> bool:
@@ -128,9 +153,9 @@ class Averager:
         self._first_stamps[leaves] = None
 
     def _describe(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
-        """Describes a call of step() in lines of text, which the caller compares between ranks."""
+        """Describes a call of begin() in lines of text, which the caller compares between ranks."""
         return [
-            f"average_gradients{self._choice}",
+            f"average_gradients{tuple(self._choice)}",
             *map(str, leaves),
             f"skipped {skipped} steps (put apply_if_finite() after average_gradients())",
             f"an optimizer's state with the stamp {stamp}",
@@ -162,27 +187,35 @@ class Averager:
             )
         return False
 
-    def _exchange_for(self, world: Communicator, leaves: Sequence[Leaf], stamp: int) -> Exchange:
+    def _exchange_for(
+        self,
+        world: Communicator,
+        leaves: Sequence[Leaf],
+        stamp: int,
+        depths: Sequence[int],
+        on_device: bool,
+    ) -> Exchange:
         """Commits or rolls back the last step, and returns the Exchange that averages `leaves`.
 
         `stamp` identifies the step that produced the program's optimizer state. A new Exchange is
-        made, which is collective, in the first step, after load(), if the communicator or the
-        leaves have changed, or if the program starts over with a fresh optimizer state. Raises
-        InvalidArgument if that state does not belong to the residuals, or a loaded one is unfit.
+        made, which is collective, in the first step, after load(), if the communicator, the leaves
+        or their place have changed, or if the program starts over with a fresh optimizer state.
+        Raises InvalidArgument if that state does not belong to the residuals, or a loaded one is
+        unfit.
         """
         present = self._exchange
         if present is not None:
             goes_on = self._settle(present, [stamp])
-            fits = present.world is world and present.leaves == leaves
+            fits = (present.world, present.leaves, present.on_device) == (world, leaves, on_device)
             # After _settle(), an unknown stamp means a stateless exchange, with nothing to mix up.
             if fits and (goes_on or stamp != FIRST_STAMP):
                 return present
             if goes_on and stamp != FIRST_STAMP:
-                self._loaded = present.velocities
+                self._loaded = present.velocities()
             else:
                 self._residuals.forget()
         self._exchange = self._provisional_stamp = None
-        made = Exchange(self._residuals, world, leaves, *self._choice)
+        made = Exchange(self._residuals, world, leaves, self._choice, depths, on_device)
         if self._loaded is not None:
             _restore_on_all(made, self._loaded)
         elif made.has_state and stamp != FIRST_STAMP:
@@ -198,17 +231,21 @@ class Averager:
     def save(self, stamps: Sequence[int]) -> Saved:
         """Returns this rank's residuals and velocities for an optimizer state. Not collective.
 
-        `stamps` are the step identifiers in that state, by which the last step is first committed
-        or rolled back. If they fit neither, it raises InvalidArgument, or returns an empty result
-        for a fresh state or stateless compressors. What load() got is returned until a step uses
-        it.
+        `stamps` are the step identifiers in that state, which may be that before or after the last
+        step. If they fit neither, it raises InvalidArgument, or returns an empty result for a fresh
+        state or stateless compressors. What load() got is returned until a step uses it.
         """
         with self._lock:
             if self._exchange is None:
-                return Saved(list(map(bytes, self._residuals.waiting)), self._loaded or {})
-            if not self._settle(self._exchange, stamps):
+                loaded = {name: one.copy() for name, one in (self._loaded or {}).items()}
+                return Saved(list(map(bytes, self._residuals.waiting)), loaded)
+            if self._provisional_stamp not in (None, *stamps) and self._committed_stamp in stamps:
+                own = self._residuals.save_committed()  # On GPUs a rollback is collective.
+            elif self._settle(self._exchange, stamps):
+                own = self._residuals.save()
+            else:
                 return Saved([], {})
-            return Saved([bytes(self._residuals.save())], dict(self._exchange.velocities))
+            return Saved([bytes(own)], self._exchange.velocities())
 
     def load(self, saved: Saved) -> None:
         """Discards the present residuals, and makes the next step start from `saved`.
@@ -252,22 +289,30 @@ def _restore_on_all(exchange: Exchange, velocities: _Velocities) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """The callback through which a JAX program averages one step's gradients in host memory."""
+    """The callbacks through which a JAX program averages one step's gradients."""
 
     averager: Averager
     leaves: tuple[Leaf, ...]
 
-    def __call__(self, _inputs: Arrays, outputs: Arrays) -> None:
-        """Averages the gradients in `outputs` over all ranks, in place. Collective and blocking.
+    def begin(self, first: Arrays, depths: Sequence[int], on_device: bool) -> None:
+        """Does what Averager.begin() does."""
+        self.averager.begin(self.leaves, first, depths, on_device)
 
-        `outputs` holds the gradients and then three scalars. The first is the stamp, which
-        identifies the last step and is overwritten with the new one. The second is the number of
-        steps that optax has skipped. The third says whether update() has the parameters, and stays
-        true only if their replicas must be compared now.
+    def offer(self, index: int, gradient: Buffer) -> None:
+        """Does what Averager.offer() does."""
+        self.averager.offer(index, gradient)
+
+    def finish(self, numbers: Arrays, gradients: Sequence[Buffer]) -> None:
+        """Overwrites the gradients by their averages over all ranks. Collective and blocking.
+
+        The first of `numbers` is the stamp, which identifies the last step and is overwritten with
+        the new one. The second says whether update() has the parameters, and stays true only if
+        their replicas must be compared now.
         """
-        *gradients, stamp, skipped, checks = outputs
+        stamp, checks = numbers
         last = int(stamp)
-        stamp[...] = self.averager.step(self.leaves, gradients, last, int(skipped), bool(checks))
+        if gradients:
+            stamp[...] = self.averager.finish(gradients)
         checks[...] = checks and self.averager.must_check(self.leaves, last)
 
 

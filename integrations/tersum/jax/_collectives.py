@@ -11,9 +11,10 @@ import operator
 from typing import Any
 
 from .._library import OPERATORS, Error, InvalidArgument, choose
+from .._xla.buffers import memory
+from .._xla.private import Arrays, HostCall, jax
 from . import _job
-from ._private import Arrays, HostCall, jax
-from ._trees import Flat, Leaf, memory
+from ._trees import Flat, Leaf
 
 
 @dataclasses.dataclass(frozen=True)

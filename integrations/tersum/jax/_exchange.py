@@ -1,9 +1,10 @@
-"""Wraps the library's exchange for a list of leaves, and undoes the momentum of compressors."""
+"""Wraps the library's exchange for a list of leaves."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,17 +12,31 @@ from numpy.typing import NDArray
 from .._communicator import Communicator
 from .._exchange.checkpoint import about
 from .._exchange.kept import KeptExchange, Options, Planned
+from .._exchange.layouts import planned_shape
+from .._exchange.velocities import Velocities
 from .._library import DTYPES, InvalidArgument
-from ._private import Arrays
-from ._trees import Leaf, memory
+from .._work import Work
+from .._xla.buffers import Buffer, memory
+from .._xla.private import jax
+from ._trees import Leaf
+
+_HASHED_BYTES = 16384  # of each result in host memory
+_HASHED_ON_GPU, _HASHED_BYTES_ON_GPU = 8, 1024  # so many results, of which each read waits
+
+
+class Choice(NamedTuple):
+    """The arguments of average_gradients()."""
+
+    compressor: str | None
+    rules: Mapping[str, str]
+    momentum: float | None
 
 
 class Exchange:
-    """Averages a fixed list of gradients over all ranks, with compression, in host memory.
+    """Averages a fixed list of gradients over all ranks, with compression.
 
-    Each step is provisional until commit() or rollback(). A compressor with momentum returns the
-    velocity v' = m v + g. Given the optimizer's `momentum`, the result is v' - m v, from which that
-    optimizer computes v' again.
+    A step is begin(), any number of offer(), and finish(). It is provisional until commit() or
+    rollback(). The optimizer's momentum is undone where a compressor has applied it.
     """
 
     def __init__(
@@ -29,73 +44,132 @@ class Exchange:
         kept: KeptExchange,
         world: Communicator,
         leaves: Sequence[Leaf],
-        compressor: str | None,
-        rules: Mapping[str, str],
-        momentum: float | None,
+        choice: Choice,
+        depths: Sequence[int],
+        on_device: bool,
     ) -> None:
         """Sets up the library's exchange for the gradients that `leaves` describe. Collective.
 
-        `kept` holds that exchange, and keeps the residuals of its previous one for restore(). The
-        last three arguments are those of average_gradients(). Raises InvalidArgument if a
-        compressor applies a momentum itself, and `momentum` is neither that value nor 0.
+        `kept` holds that exchange, and keeps the residuals of its previous one for restore().
+        `depths` are larger for the gradients that exist later. Raises InvalidArgument if a
+        compressor applies a momentum itself, and the chosen one is neither that value nor 0.
         """
-        self.world, self.leaves = world, leaves
-        planned = [
-            Planned(leaf.name, leaf.shape, DTYPES[leaf.dtype], position)
-            for position, leaf in enumerate(leaves)
-        ]
-        text = "; ".join(f"{pattern}={spec}" for pattern, spec in rules.items())
-        kept.replan(world, planned, Options(compressor or "", text, momentum=momentum or 0.0))
-        self._kept = kept
-        self._momentum = momentum or 0.0
-        self.velocities: dict[str, NDArray[Any]] = {}
-        self._arrived: dict[str, NDArray[Any]] = {}
-        for leaf, applied in zip(leaves, kept.momenta().values()):
-            if applied and momentum not in (0, applied):
+        self.world, self.leaves, self.on_device, self._kept = world, leaves, on_device, kept
+        rules = "; ".join(f"{pattern}={spec}" for pattern, spec in choice.rules.items())
+        self._options = Options(choice.compressor or "", rules, momentum=choice.momentum or 0.0)
+        self._choose_plan(depths)
+        momenta = kept.momenta()
+        for leaf, applied in zip(leaves, momenta.values()):
+            if applied and choice.momentum not in (0, applied):
                 raise InvalidArgument(
                     f"the compressor of {leaf} applies a momentum of {applied:g}, which must not "
                     f"be applied twice: pass momentum={applied:g} to both average_gradients() and "
                     "optax.sgd(), or momentum=0 if the optimizer has no momentum"
                 )
-            if applied and momentum:
-                self.velocities[leaf.name] = np.zeros(leaf.shape, np.float32)
+        self._velocities = Velocities(kept.gradients, momenta if choice.momentum else {})
         self.has_state = kept.is_stateful and about(kept.save_plan()).has_state
+        self._copies: dict[int, Buffer] = {}  # of the gradients that outlast XLA's callback
+        self._sent: dict[int, tuple[Buffer, Work]] = {}  # in this step
 
-    def average(self, arrays: Arrays) -> None:
-        """Averages the arrays over all ranks in place, one for each leaf. Collective and blocking.
+    def _plan(self, order: Sequence[int], shape_of: Callable[[Any], tuple[int, ...]]) -> None:
+        """Makes the library's exchange. `order` lists the leaves' indices, most urgent first."""
+        positions = {index: position for position, index in enumerate(order)}
+        planned = [
+            Planned(one.name, shape_of(one.shape), DTYPES[one.dtype], positions[i], self.on_device)
+            for i, one in enumerate(self.leaves)
+        ]
+        self._kept.replan(self.world, planned, self._options)
 
-        On an error it rolls the step back. Once it returns or raises, the arrays are not in use.
+    def _choose_plan(self, depths: Sequence[int]) -> None:
+        """Plans in the order of rank 0's forward pass, unless the compressors have state.
+
+        Saved state loads whole only into the plan that saved it. So that plan follows the tree,
+        whichever program resumes, and keeps the plain shapes of a state that was saved with them.
         """
+        tree = list(range(len(self.leaves)))
+        forward = np.array(sorted(tree, key=lambda index: -depths[index]))
+        self.world.broadcast(forward, root=0)
+        self._plan(forward.tolist(), planned_shape)
+        if not self._kept.is_stateful:
+            return
+        if forward.tolist() != tree:
+            self._plan(tree, planned_shape)
+        if any(planned_shape(one.shape) != one.shape for one in self.leaves) and self._is_misfit():
+            self._plan(tree, tuple)
+            if self._is_misfit():
+                self._plan(tree, planned_shape)
+
+    def _is_misfit(self) -> bool:
+        """Returns whether some rank is to load a state of another plan. Collective."""
         try:
-            self._kept.submit(dict(enumerate(map(memory, arrays)))).wait()
-        except BaseException:
-            self.rollback()
-            raise
-        if self.velocities:
-            self._undo_momentum({leaf.name: array for leaf, array in zip(self.leaves, arrays)})
+            is_misfit = not all(map(self._kept.is_plan_of, self._kept.waiting[:1]))
+        except InvalidArgument:
+            is_misfit = False  # restore() reports the damage
+        return bool(self.world.all_reduce(np.array([is_misfit], np.uint8), op="max")[0])
 
-    def _undo_momentum(self, results: Mapping[str, NDArray[Any]]) -> None:
-        """Turns each velocity v' in `results` into the gradient v' - momentum * v, in place.
+    def begin(self) -> None:
+        """Begins a step, and commits the one before if that is still provisional."""
+        self.commit()
 
-        v is the last committed velocity, and leaves without one stay as they are. If all results
-        are finite, v' is kept for commit().
+    def offer(self, index: int, gradient: Buffer) -> None:
+        """Starts to average a copy of `gradient`, and does not wait."""
+        if index not in self._copies:
+            self._copies[index] = Buffer.empty_like(gradient, self.on_device)
+        self._copies[index].write(gradient)
+        self._submit(index, self._copies[index])
+
+    def _submit(self, index: int, values: Buffer) -> None:
+        self._sent[index] = values, self._kept.submit({index: values.array}, values.stream)
+
+    def finish(self, gradients: Sequence[Buffer]) -> None:
+        """Overwrites all gradients by their averages. Collective and blocking.
+
+        After an error, call rollback() while they are still valid.
         """
-        # The compressors also ignore a step whose results are not finite.
-        if all(np.isfinite(result).all() for result in results.values()):
-            self._arrived = {name: results[name].astype(np.float32) for name in self.velocities}
-        for name, last in self.velocities.items():
-            results[name][...] = results[name] - self._momentum * last
+        for index, gradient in enumerate(gradients):
+            if index not in self._sent:
+                is_in_place = gradient.array.on_device == self.on_device
+                (self._submit if is_in_place else self.offer)(index, gradient)
+        for index, (result, work) in self._sent.items():
+            work.wait()
+            self._velocities.subtract(self.leaves[index].name, result.array, result.stream)
+            if result is not gradients[index]:
+                gradients[index].write(result)
+        self._sent = {}
+
+    def hash_of(self, results: Sequence[Buffer], start: int) -> int:
+        """Returns a hash of 32 bits of `start` and of the first bytes of a step's results."""
+        size = _HASHED_BYTES
+        if self.on_device:
+            results, size = results[:: len(results) // _HASHED_ON_GPU + 1], _HASHED_BYTES_ON_GPU
+        for result in results:
+            start = zlib.crc32(result.head(size).data, start)
+        return start
 
     def commit(self) -> None:
         """Makes the last step final, so that the next starts from its residuals and velocities."""
         self._kept.commit()
-        self.velocities.update(self._arrived)
-        self._arrived = {}
+        self._velocities.commit()
 
     def rollback(self) -> None:
-        """Discards the step, and restores the residuals from before it."""
-        self._arrived = {}
-        self._kept.rollback()
+        """Discards the step, and restores the residuals from before it. Call it on all ranks."""
+        self._velocities.rollback()
+        try:
+            self._kept.rollback()
+        finally:
+            self._sent = {}
+
+    def _with_velocity(self) -> list[Leaf]:
+        return [leaf for leaf in self.leaves if leaf.name in self._velocities.planned]
+
+    def velocities(self) -> dict[str, NDArray[Any]]:
+        """Returns copies in fp32 of the compressors' committed momentum buffers, by leaf name."""
+        found = {}
+        for leaf in self._with_velocity():
+            values = np.empty(leaf.shape, jax.numpy.dtype(leaf.dtype))
+            self._velocities.get(leaf.name, memory(values))
+            found[leaf.name] = values.astype(np.float32, copy=False)
+        return found
 
     def restore(self, velocities: Mapping[str, NDArray[Any]]) -> None:
         """Loads any residuals that were saved or left by an earlier Exchange, and `velocities`.
@@ -104,5 +178,7 @@ class Exchange:
         ignored. Raises ValueError if the residuals or a buffer do not fit the gradients.
         """
         self._kept.restore()
-        for name in self.velocities.keys() & velocities.keys():
-            self.velocities[name] = velocities[name].reshape(self.velocities[name].shape)
+        for leaf in self._with_velocity():
+            if leaf.name in velocities:
+                values = np.asarray(velocities[leaf.name], jax.numpy.dtype(leaf.dtype), order="C")
+                self._velocities.set(leaf.name, memory(values))

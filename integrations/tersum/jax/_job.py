@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import hashlib
 import itertools
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from .._communicator import Communicator
-from .._library import InvalidArgument, Mismatch
-from ._private import wait_for_calls
+from .._library import Error, InvalidArgument, Mismatch
+from .._xla.private import wait_for_calls
 
+AGREED_BYTES = 8  # what agree() sends to each other rank
 _lock = threading.Lock()
 _world: Communicator | None = None
 _has_left = False
+# What rolls back a step that has begun and not ended. It stays here if the step's program fails.
+open_step: list[Callable[[], None]] = []
+
+
+def drop_open_step() -> None:
+    """Rolls back a step whose program has failed, which ends the other ranks' wait for it."""
+    while open_step:
+        with contextlib.suppress(Error):  # The next call reports it.
+            open_step.pop()()
 
 
 def init(**settings: object) -> None:
@@ -72,6 +83,7 @@ def shutdown() -> None:
     if _world is None:
         return
     wait_for_calls()
+    drop_open_step()
     with _lock:
         leaving, _world, _has_left = _world, None, True
     leaving.close()
@@ -95,20 +107,23 @@ def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
     return [part.tobytes() for part in np.split(joined, np.cumsum(lengths)[:-1])]
 
 
-def agree(group: Communicator, lines: Sequence[str]) -> int:
-    """Checks that all ranks pass the same lines, and returns how many bytes this rank sent for it.
+def agree(group: Communicator, lines: Sequence[str], vote: bool = False) -> bool:
+    """Checks that all ranks pass the same lines, and returns whether all of them `vote` True.
 
     It is collective and blocks. If the lines differ, it raises Mismatch on all ranks, with the
     first line that differs. Every collective of tersum.jax begins with this check, so ranks that
     take different branches fail here, instead of waiting for each other in different calls.
     """
+    drop_open_step()
     text = "\0".join(lines).encode()
-    digest = np.frombuffer(hashlib.blake2b(text, digest_size=8).digest(), np.uint64)
-    if (group.all_gather(digest, np.empty(group.size, np.uint64)) == digest).all():
-        return int(digest.nbytes * (group.size - 1))
+    digest = hashlib.blake2b(text, digest_size=AGREED_BYTES - 1).digest()
+    own = np.frombuffer(digest + bytes([vote]), np.uint8)
+    rows = group.all_gather(own, np.empty((group.size, AGREED_BYTES), np.uint8))
+    if (rows[:, :-1] == own[:-1]).all():
+        return bool(rows[:, -1].all())
     texts = [part.decode().split("\0") for part in gather_bytes(group, text)]
-    rows = itertools.zip_longest(*texts, fillvalue="nothing more")
-    row = next(row for row in rows if len(set(row)) > 1)
+    by_line = itertools.zip_longest(*texts, fillvalue="nothing more")
+    row = next(row for row in by_line if len(set(row)) > 1)
     other = next(r for r, line in enumerate(row) if line != row[0])
     error = Mismatch(
         f"the ranks disagree in tersum.jax: rank 0 has {row[0]}; rank {other} has {row[other]}. "

@@ -10,10 +10,11 @@ import numpy as np
 
 from .._exchange.checkpoint import about
 from .._library import InvalidArgument
+from .._xla.digests import pass_digests_if
+from .._xla.private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
+from .._xla.steps import StepCall
 from . import _job
 from ._averager import FIRST_STAMP, Averager, Check, Saved, Step
-from ._digests import pass_digests_if
-from ._private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from ._trees import Flat
 
 if TYPE_CHECKING:
@@ -67,12 +68,11 @@ class _Update:
             )
         _job.world()  # so that a bad setting raises here, and not as an error of XLA
         leaves, replicas = tuple(flat.leaves), flat.counterparts_in(params)
-        call = HostCall("average_gradients", Step(self.averager, leaves))
+        call = StepCall("average_gradients", Step(self.averager, leaves))
         stamp = jax.numpy.asarray(state.stamp, np.uint32)
         has_params = np.bool_(bool(replicas))
-        *results, stamp, _, must_check = call(
-            [*flat.arrays, stamp, np.int32(0) if skipped is None else skipped, has_params]
-        )
+        first = [stamp, np.int32(0) if skipped is None else skipped, has_params]
+        (stamp, must_check), results = call(first, [stamp, has_params], flat.arrays)
         if replicas:
             check = HostCall("average_gradients", Check(self.averager, leaves, tuple(replicas)))
             pass_digests_if(must_check, list(replicas.values()), check)
@@ -88,7 +88,8 @@ def average_gradients(
     """Returns an optax transformation that replaces gradients by their average over all ranks.
 
     Put it after clipping and before everything else in the chain. Create one for each optimizer
-    state, outside `jit`, because it owns the residuals of error feedback, in host memory.
+    state, outside `jit`, because it owns the residuals of error feedback. Under `jit`, each
+    gradient leaves as soon as it exists.
 
     compressor: a spec like "preset:lean". With None, TERSUM_COMPRESSOR applies, and without that
         nothing is compressed.
@@ -130,6 +131,7 @@ def _averager(average: optax.GradientTransformation) -> Averager:
     if not isinstance(update, _Update):
         raise InvalidArgument("pass the result of average_gradients(), not a chain around it")
     wait_for_calls()
+    _job.drop_open_step()
     return update.averager
 
 
@@ -177,7 +179,7 @@ def state_dict(
     exchanges, velocities = averager.save(stamps)
     state: dict[str, Any] = {}
     if velocities:
-        state["velocities"] = {name: one.copy() for name, one in velocities.items()}
+        state["velocities"] = velocities
     if all_ranks:
         _job.agree(world, ["state_dict(all_ranks=True)", f"the stamps {stamps}"])
     if [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)]):

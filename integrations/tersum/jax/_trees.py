@@ -8,11 +8,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
-from .._arrays import Array
 from .._library import DTYPES, InvalidArgument
-from ._private import jax
+from .._xla.private import jax
 
 
 class Leaf(NamedTuple):
@@ -114,14 +112,6 @@ class Flat:
         for (index, original), result in zip(self.originals.items(), results):
             leaves[index] = _from_numbers(result, original)
         return jax.tree.unflatten(self._structure, leaves)
-
-
-def memory(array: NDArray[Any]) -> Array:
-    """Returns the address, size and dtype of a contiguous NumPy array for Tersum's C interface.
-
-    It makes no copy, and also works for bfloat16, of which NumPy exports no buffer.
-    """
-    return Array(array.ctypes.data, array.size, DTYPES[array.dtype.name], False, array, array.shape)
 
 
 def byte_count(leaves: Sequence[Leaf]) -> int:

@@ -21,6 +21,7 @@ from ports import free_port
 from rank_processes import run_ranks
 from tersum._exchange.kept import KeptExchange
 from tersum._paths import program
+from tersum._xla.private import HANDLERS
 
 ROOT = Path(__file__).parents[3]
 job = functools.partial(run_ranks, backend=None)
@@ -83,7 +84,7 @@ def exact_results(me):
     key, number = tj.broadcast((jax.random.key(me.rank), jnp.complex64(me.rank + 1j)), root=2)
     assert key == jax.random.key(2) and number == 2 + 1j
 
-    tj._private.IN_PLACE_PLATFORMS.clear()  # the path of GPUs
+    HANDLERS.clear()  # the path of other accelerators
     jax.clear_caches()
     assert "xla_ffi_python_cpu_callback" in jax.jit(tj.all_reduce).lower(1.0).as_text()
     check_collectives(me.rank, me.size)

@@ -5,7 +5,7 @@ import os
 import jax
 import pytest
 from rank_processes import run_ranks
-from tersum.jax._devices import own_gpus, take_own_gpus
+from tersum._xla.devices import own_gpus, take_own_gpus
 
 
 @pytest.mark.parametrize(

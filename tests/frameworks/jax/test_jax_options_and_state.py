@@ -137,8 +137,9 @@ def check_launchers(own_gpus):
 def checks(me):
     import jax
     import tersum.jax as tj
+    from tersum._xla.devices import own_gpus
 
-    check_launchers(tj._devices.own_gpus)
+    check_launchers(own_gpus)
     check_collectives(jax, tj, me.rank)
     check_refusals(jax, tj)
     check_rules_and_counters(tj, me.rank)

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from ...jax._digests import pass_digests_if
-from ...jax._private import Arrays, HostCall, jax, wait_for_calls
+from ..._xla.digests import pass_digests_if
+from ..._xla.private import Arrays, HostCall, jax, wait_for_calls
 from .._host.reducer import Reducer
 from .._host.sources import source_of
 

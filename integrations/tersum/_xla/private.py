@@ -1,9 +1,8 @@
 """Lets a compiled program call the host in order. All private names of JAX and optax are here.
 
 The call is a custom call of XLA's FFI that takes and returns a token, so XLA neither drops nor
-reorders it. Its handlers are jaxlib's own, so no compiler is needed. On one CPU device the host
-works directly in XLA's buffers. Elsewhere JAX copies them to host memory and back, as for
-io_callback().
+reorders it. Its handlers are jaxlib's own, so no compiler is needed. A program on one device lends
+them its buffers. Otherwise JAX copies the arrays to host memory and back, as for io_callback().
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +18,8 @@ from numpy.typing import NDArray
 from .._library import InvalidArgument
 
 OLDEST = (0, 10)
-IN_PLACE_PLATFORMS = {"cpu"}
+# The handlers of jaxlib that lend XLA's buffers, by platform.
+HANDLERS = {"cpu": "xla_buffer_python_cpu_callback"}
 
 try:
     import jax
@@ -46,6 +46,7 @@ try:
     from jax._src.xla_bridge import backends_are_initialized
     from jax.experimental.buffer_callback import Buffer  # noqa: F401  (it comes with the handler)
     from jax.extend.core import Primitive
+    from jax.extend.mlir import ir as ir
     from jax.interpreters import ad, batching
 except ImportError as error:
     raise ImportError(
@@ -54,6 +55,26 @@ except ImportError as error:
     ) from error
 
 Arrays = Sequence[NDArray[Any]]
+
+
+class Call(Protocol):
+    """What Tersum's primitive does. It must be hashable by value."""
+
+    @property
+    def name(self) -> str:
+        """The name of the public function, for error messages."""
+
+    @property
+    def shapes(self) -> Sequence[tuple[int, ...]] | None:
+        """The shapes of the outputs, or None for those of the inputs."""
+
+    def lower(self, emitter: Emitter, operands: Sequence[Any]) -> Sequence[Any]:
+        """Emits the call, and returns its results."""
+
+
+def bind(arrays: Sequence[Any], call: Call) -> list[jax.Array]:
+    """Makes `call` on `arrays`, or under `jit` records it, and returns its outputs."""
+    return list(_primitive.bind(*arrays, call=call))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,7 +99,25 @@ class HostCall:
         Calls run in program order. Raises InvalidArgument under jax.grad() or jax.vmap(). An
         exception in `function` becomes a JaxRuntimeError, at the latest when an output is read.
         """
-        return list(_primitive.bind(*arrays, call=self))
+        return bind(arrays, self)
+
+    def lower(self, emitter: Emitter, operands: Sequence[Any]) -> Sequence[Any]:
+        """Emits the call, and returns its results. On one CPU device it needs no copies."""
+        if emitter.lends and emitter.platform == "cpu":
+            types = emitter.types, emitter.result_types
+            return emitter.lend(self._run_in_place, operands, *types, in_place=self.shapes is None)
+        return emitter.copy(self._run_on_copies, operands)
+
+    def _run_in_place(self, _stream: int | None, given: Any, results: Any) -> None:
+        outputs = [np.asarray(buffer) for buffer in results]
+        self.function(outputs if self.shapes is None else list(map(np.asarray, given)), outputs)
+
+    def _run_on_copies(self, *arrays: Any) -> Arrays:
+        inputs = outputs = [np.array(array, order="C") for array in arrays]
+        if self.shapes is not None:
+            outputs = [np.empty(shape, one.dtype) for shape, one in zip(self.shapes, inputs)]
+        self.function(inputs, outputs)
+        return outputs
 
 
 class _Communication(Effect):
@@ -98,7 +137,7 @@ for _kinds in (
     _kinds.add_type(_Communication)
 
 
-def _result_types(*types: Any, call: HostCall) -> tuple[Sequence[Any], set[Effect]]:
+def _result_types(*types: Any, call: Call) -> tuple[Sequence[Any], set[Effect]]:
     """Returns the abstract outputs and the effects of the callback `call`, for JAX's tracing.
 
     The outputs are like the abstract inputs `types`, but have `call.shapes` if those are given.
@@ -108,7 +147,7 @@ def _result_types(*types: Any, call: HostCall) -> tuple[Sequence[Any], set[Effec
     return types, {_EFFECT}
 
 
-def _refuse_derivative(*_: Any, call: HostCall) -> None:
+def _refuse_derivative(*_: Any, call: Call) -> None:
     """Always raises InvalidArgument. JAX calls it to differentiate one of Tersum's calls."""
     raise InvalidArgument(
         f"tersum.jax.{call.name} has no derivative: call it after jax.grad(), or on "
@@ -116,7 +155,7 @@ def _refuse_derivative(*_: Any, call: HostCall) -> None:
     )
 
 
-def _refuse_batch(*_: Any, call: HostCall) -> None:
+def _refuse_batch(*_: Any, call: Call) -> None:
     """Always raises InvalidArgument. JAX calls it for one of Tersum's calls under jax.vmap()."""
     raise InvalidArgument(
         f"tersum.jax.{call.name} cannot run under jax.vmap(): call it outside, on the stacked "
@@ -147,81 +186,93 @@ def _refuse_mesh(context: Any, name: str) -> None:
         )
 
 
-def _lower_in_place(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
-    """Emits an XLA custom call that runs `call.function` directly on XLA's CPU buffers.
+class Emitter:
+    """Emits the custom calls for one use of Tersum's primitive, after those of earlier uses.
 
-    `ctx` is JAX's lowering context, and `token` orders the call after earlier ones. Returns the
-    results and the new token.
-    """
-    count = len(operands)
-
-    def handle(_context: Any, *buffers: Any) -> tuple[()]:
-        """Runs `call.function` on `buffers`: a token, the inputs, a token and the outputs."""
-        outputs = [np.asarray(buffer) for buffer in buffers[count + 2 :]]
-        inputs = buffers[1 : count + 1]
-        call.function(outputs if call.shapes is None else list(map(np.asarray, inputs)), outputs)
-        return ()
-
-    module = ctx.module_context
-    module.add_host_callback(handle)
-    aliases = {i: i for i in range(1, count + 1)} if call.shapes is None else {}
-    ctx = ctx.replace(
-        avals_in=[abstract_token, *ctx.avals_in], avals_out=[abstract_token, *ctx.avals_out]
-    )
-    operation = build_ffi_lowering_function(
-        "xla_buffer_python_cpu_callback", has_side_effect=True, operand_output_aliases=aliases
-    )(ctx, token, *operands, index=np.uint64(len(module.host_callbacks) - 1))
-    token, *results = operation.results
-    return results, token
-
-
-def _lower_with_copies(ctx: Any, token: Any, operands: Any, call: HostCall) -> tuple[Any, Any]:
-    """Emits an XLA custom call that runs `call.function` on copies of the arrays in host memory.
-
-    `ctx` is JAX's lowering context, and `token` orders the call after earlier ones. Returns the
-    results and the new token.
+    lends: whether lend() is possible. XLA's partitioner accepts a token only in the handler that
+        copies, so the program must run on one device.
     """
 
-    def handle(*arrays: Any) -> Arrays:
-        """Runs `call.function` on writable copies of `arrays`, and returns its outputs."""
-        inputs = outputs = [np.array(array, order="C") for array in arrays]
-        if call.shapes is not None:
-            outputs = [np.empty(shape, one.dtype) for shape, one in zip(call.shapes, inputs)]
-        call.function(inputs, outputs)
-        return outputs
+    def __init__(self, ctx: Any) -> None:
+        """Takes JAX's lowering context."""
+        self._ctx, self.token = ctx, ctx.tokens_in.get(_EFFECT)
+        self.types, self.result_types = list(ctx.avals_in), list(ctx.avals_out)
+        self.module, devices = ctx.module_context.module, ctx.module_context.axis_context
+        self.platform = ",".join(ctx.module_context.platforms)
+        is_alone = not isinstance(devices, SPMDAxisContext) and devices.num_devices == 1
+        self.lends = is_alone and self.platform in HANDLERS
 
-    results, token, _ = emit_python_callback(
-        ctx,
-        handle,
-        token,
-        list(operands),
-        ctx.avals_in,
-        ctx.avals_out,
-        has_side_effect=True,
-        sharding=_callback_op_sharding(ctx.module_context.axis_context, None, ctx.avals_out),
-    )
-    return results, token
+    def lend(
+        self,
+        function: Callable[[int | None, Any, Any], None],
+        operands: Sequence[Any],
+        types: Sequence[Any],
+        result_types: Sequence[Any],
+        in_place: bool = False,
+        is_ordered: bool = True,
+    ) -> list[Any]:
+        """Emits function(CUDA stream or None, inputs, outputs), and returns its results.
+
+        in_place: whether the results lie in the memory of the last operands.
+        is_ordered: whether it comes after the ordered calls so far, and before later ones.
+        """
+        token, token_type = ([self.token], [abstract_token]) if is_ordered else ([], [])
+        first, end, is_on_gpu = len(token), len(token) + len(operands), self.platform != "cpu"
+
+        def handle(context: Any, *buffers: Any) -> tuple[()]:
+            """Gets any token, the inputs, any token and the outputs."""
+            stream = context.stream if is_on_gpu else None
+            function(stream, buffers[first:end], buffers[end + first :])
+            return ()
+
+        module = self._ctx.module_context
+        module.add_host_callback(handle)
+        count = len(result_types) if in_place else 0
+        aliases = {end - count + index: first + index for index in range(count)}
+        ctx = self._ctx.replace(
+            avals_in=[*token_type, *types], avals_out=[*token_type, *result_types]
+        )
+        operation = build_ffi_lowering_function(
+            HANDLERS[self.platform], has_side_effect=True, operand_output_aliases=aliases
+        )(ctx, *token, *operands, index=np.uint64(len(module.host_callbacks) - 1))
+        results = list(operation.results)
+        if is_ordered:
+            self.token = results.pop(0)
+        return results
+
+    def copy(self, function: Callable[..., Arrays], operands: Sequence[Any]) -> list[Any]:
+        """Emits a call of `function` on copies of all operands, and returns its results.
+
+        With several devices, XLA gathers the arrays on the first one, which makes the call.
+        """
+        ctx = self._ctx
+        results, self.token, _ = emit_python_callback(
+            ctx,
+            function,
+            self.token,
+            list(operands),
+            ctx.avals_in,
+            ctx.avals_out,
+            has_side_effect=True,
+            sharding=_callback_op_sharding(ctx.module_context.axis_context, None, ctx.avals_out),
+        )
+        return list(results)
 
 
-def _lower(ctx: Any, *operands: Any, call: HostCall) -> Any:
-    """Lowers the callback `call` to an XLA custom call after earlier ones, and returns its results.
+def _lower(ctx: Any, *operands: Any, call: Call) -> Any:
+    """Lowers `call` to XLA's custom calls after earlier ones, and returns its results.
 
-    On a single CPU device it works in XLA's buffers, and otherwise on copies. With several devices,
-    XLA gathers the arrays on the first one, which makes the call. Raises InvalidArgument inside a
-    shard_map() over several devices, or if the devices belong to several processes.
+    Raises InvalidArgument inside a shard_map() over several devices, or if the devices belong to
+    several processes.
     """
-    context = ctx.module_context.axis_context
-    _refuse_mesh(context, call.name)
-    # XLA's partitioner accepts a token only in the handler that copies.
-    is_alone = not isinstance(context, SPMDAxisContext) and context.num_devices == 1
-    in_place = is_alone and IN_PLACE_PLATFORMS.issuperset(ctx.module_context.platforms)
-    lower = _lower_in_place if in_place else _lower_with_copies
-    results, token = lower(ctx, ctx.tokens_in.get(_EFFECT), operands, call)
-    ctx.set_tokens_out(ctx.tokens_in.update_tokens(TokenSet({_EFFECT: token})))
+    _refuse_mesh(ctx.module_context.axis_context, call.name)
+    emitter = Emitter(ctx)
+    results = call.lower(emitter, operands)
+    ctx.set_tokens_out(ctx.tokens_in.update_tokens(TokenSet({_EFFECT: emitter.token})))
     return results
 
 
-def _call_eagerly(*arrays: Any, call: HostCall) -> Any:
+def _call_eagerly(*arrays: Any, call: Call) -> Any:
     """Runs the callback `call` on `arrays` outside `jit`, and returns its outputs.
 
     It first waits for the Tersum calls that this thread has dispatched before.

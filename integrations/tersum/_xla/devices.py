@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping
 from pathlib import Path
 
-from ._private import choose_gpus, has_chosen_gpus, has_started
+from .private import choose_gpus, has_chosen_gpus, has_started
 
 # The variables in which launchers pass the local rank and the number of ranks on the host.
 _LOCAL = (

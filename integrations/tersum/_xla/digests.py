@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from .._exchange.replicas import mixed
-from ._private import HostCall, jax
+from .private import HostCall, jax
 
 
 def _digest_of(array: Any) -> Any:

@@ -1,0 +1,117 @@
+"""Hands each gradient of a compiled step to Python when it exists, where it lies."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import numpy as np
+
+from .buffers import Buffer, can_use_gpus
+from .depths import depths_of, is_in_inner_function
+from .private import Arrays, Emitter, HostCall, bind, jax
+
+# XLA orders the calls of a step by these results, whose values mean nothing.
+_TICKET = jax.core.ShapedArray((), np.dtype(np.uint8))
+
+
+class Step(Protocol):
+    """The callbacks of a step. Equal ones share a compiled program.
+
+    If the program fails, begin() may get no finish().
+    """
+
+    def begin(self, first: Arrays, depths: Sequence[int], on_device: bool) -> None:
+        """Runs after all earlier calls of Tersum.
+
+        depths: for each gradient a number that is larger if the gradient exists later.
+        on_device: whether the gradients will be on a GPU, which is the current one in all calls.
+        """
+
+    def offer(self, index: int, gradient: Buffer) -> None:
+        """Lends a gradient that exists before the last ones, on any thread and in any order."""
+
+    def finish(self, numbers: Arrays, gradients: Sequence[Buffer]) -> None:
+        """Lends all gradients, also those that were offered. It overwrites them and `numbers`."""
+
+
+@dataclasses.dataclass(frozen=True)
+class StepCall:
+    """Runs a Step, eagerly or from a compiled program. Errors are as for HostCall."""
+
+    name: str
+    step: Step
+
+    def __call__(
+        self, first: Sequence[Any], numbers: Sequence[Any], gradients: Sequence[Any]
+    ) -> tuple[list[jax.Array], list[jax.Array]]:
+        """Returns `numbers` and `gradients` as the step's finish() has left them.
+
+        `first` and `numbers` are small arrays. No gradient is offered before `first` exist.
+        """
+        lowering = _Lowering(self.name, self.step, len(first), len(numbers))
+        results = bind([*first, *numbers, *gradients], lowering)
+        return lowering.split(results)[1:]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Lowering:
+    """Emits the calls of a step whose operands begin with so many `first` and `numbers`."""
+
+    name: str
+    step: Step
+    first: int
+    numbers: int
+    shapes = None
+
+    def split(self, items: Sequence[Any]) -> tuple[list[Any], list[Any], list[Any]]:
+        """Returns the items that stand for `first`, for `numbers` and for the gradients."""
+        end = self.first + self.numbers
+        return list(items[: self.first]), list(items[self.first : end]), list(items[end:])
+
+    def lower(self, emitter: Emitter, operands: Sequence[Any]) -> Sequence[Any]:
+        """Emits the step, and returns its results."""
+        if not emitter.lends or not (emitter.platform == "cpu" or can_use_gpus()):
+            return HostCall(self.name, self._run_on_copies).lower(emitter, operands)
+        types = emitter.types
+        values = self.split(operands)[2]
+        depths = depths_of(values, emitter.module)
+        # The last gradients gain nothing by leaving early, and so need no copy.
+        deepest = max(depths, default=0) or int(is_in_inner_function())
+        early = sorted((i for i, d in enumerate(depths) if d < deepest), key=depths.__getitem__)
+        begin = functools.partial(self._begin, depths)
+        tickets = []
+        if early:
+            begun = emitter.lend(begin, operands[: self.first], types[: self.first], [_TICKET])
+            for index in early:
+                offer = functools.partial(self._offer, index)
+                given = [values[index], *begun], [self.split(types)[2][index], _TICKET]
+                tickets += emitter.lend(offer, *given, [_TICKET], is_ordered=False)
+        finish = functools.partial(self._finish, None if early else begin)
+        # A scheduler that follows operands depth first meets the offers in their order.
+        given = [*tickets, *operands], [_TICKET] * len(tickets) + types
+        return emitter.lend(finish, *given, types, in_place=True)
+
+    def _run_on_copies(self, _inputs: Arrays, outputs: Arrays) -> None:
+        first, numbers, gradients = self.split(outputs)
+        self.step.begin(first, [0] * len(gradients), False)
+        self.step.finish(numbers, [Buffer.of(one) for one in gradients])
+
+    def _begin(self, depths: Sequence[int], stream: int | None, inputs: Any, _: Any) -> None:
+        first = [np.array(Buffer.lent(one, stream)) for one in inputs]
+        self.step.begin(first, depths, stream is not None)
+
+    def _offer(self, index: int, stream: int | None, inputs: Any, _: Any) -> None:
+        self.step.offer(index, Buffer.lent(inputs[0], stream))
+
+    def _finish(self, begin: Any, stream: int | None, _: Any, outputs: Any) -> None:
+        first, numbers, gradients = self.split(outputs)
+        if begin:
+            begin(stream, first, ())
+        targets = [Buffer.lent(one, stream) for one in numbers]
+        values = [np.array(one) for one in targets]
+        self.step.finish(values, [Buffer.lent(one, stream) for one in gradients])
+        for target, value in zip(targets, values):
+            target.write(value)
