@@ -14,11 +14,13 @@ from keras_support import (
     IS_KERAS_3,
     RANK,
     STEPS,
+    SentBytes,
     assert_same_on_all_ranks,
     assert_trained_like,
     data,
     fit,
     flat,
+    gate,
     keras,
     make_model,
     only_keras_3,
@@ -45,6 +47,26 @@ def test_two_ranks_train_like_one_process_from_the_weights_of_rank_0():
     assert_trained_like(model, trained_alone(optimizers.Adam(0.01, epsilon=1e-3)))
     assert_same_on_all_ranks(history["loss"])
     assert model.optimizer.statistics()["steps"] == STEPS
+
+
+@pytest.mark.skipif(BACKEND != "tensorflow", reason="its backward pass has no such gate")
+@pytest.mark.parametrize("scales", [False, True])
+def test_the_last_layer_leaves_before_the_first_has_its_gradient(scales):
+    compression = hvd.Compression.spec("preset:lean")
+    optimizer = hvd.DistributedOptimizer(optimizers.SGD(0.01), compression=compression)
+    sent = SentBytes(optimizer)
+
+    class Gate(keras.layers.Layer):
+        def call(self, x):
+            return gate(x, sent.wait)
+
+    # Only the last kernel is compressed, so it has a bucket of its own.
+    layers = keras.layers.Dense(8), Gate(), keras.layers.Dense(512, use_bias=False)
+    model, (x, y) = keras.Sequential([keras.Input((3,)), *layers]), data(RANK)
+    model.compile(LossScaleOptimizer(optimizer) if scales else optimizer, "mse")
+    model.train_on_batch(x, y)
+    for _ in range(2):
+        sent.watching(lambda: model.train_on_batch(x, y))
 
 
 def test_only_the_backend_is_needed():

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import time
 
 import horovod.keras as hvd
 import numpy as np
@@ -71,3 +72,56 @@ def trained_alone(optimizer, embeds=False, batch=2 * BATCH, **options):
     fit(reference, data(None, embeds), batch)
     assert np.abs(flat(reference) - before).max() > 1e-3
     return reference
+
+
+def gate(x, function):
+    """Returns `x`. The backward pass calls `function` before it passes the gradient of `x` on."""
+
+    def call(gradient):
+        function()
+        return gradient
+
+    if BACKEND == "jax":
+        jax = importlib.import_module("jax")
+        same = jax.custom_vjp(lambda y: y)
+        like = jax.ShapeDtypeStruct(x.shape, x.dtype)
+        same.defvjp(lambda y: (y, None), lambda _, g: (jax.pure_callback(call, like, g),))
+        return same(x)
+    tf = importlib.import_module("tensorflow")
+    host = importlib.import_module("tersum.horovod._operator.host")
+
+    def backward(gradient):
+        if tf.executing_eagerly():
+            return call(gradient)
+        # Unlike tf.numpy_function, this node leaves a single inter-op thread to the others.
+        spec = tf.TensorSpec(gradient.shape, gradient.dtype)
+        return host.on_host(lambda array: [call(array)], [gradient], [spec], process_set=-1)[0]
+
+    return tf.custom_gradient(lambda y: (tf.identity(y), backward))(x)
+
+
+class SentBytes:
+    """Lets a backward pass wait until an optimizer or tape has sent something in the same step."""
+
+    def __init__(self, sender):
+        self._sender, self._before, self._has_waited = sender, None, False
+
+    def total(self):
+        return self._sender.statistics()["sent_bytes"]
+
+    def wait(self):
+        """Does nothing outside watching()."""
+        deadline = time.monotonic() + 60
+        while self._before is not None and self.total() == self._before:
+            assert time.monotonic() < deadline, "nothing has left during the backward pass"
+            time.sleep(0.02)
+        self._has_waited = True
+
+    def watching(self, step):
+        self._before, self._has_waited = self.total(), False
+        try:
+            result = step()
+        finally:
+            self._before = None
+        assert self._has_waited
+        return result

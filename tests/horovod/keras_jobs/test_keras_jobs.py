@@ -16,8 +16,9 @@ from tersum._paths import program
 
 HERE = Path(__file__).absolute().parent
 OF_KERAS = "keras_cases.py", "replica_cases.py", "checkpoint_cases.py"
-OF_KERAS += "wrapping_cases.py", "callback_cases.py", "loading_cases.py"
+OF_KERAS += "wrapping_cases.py", "callback_cases.py", "loading_cases.py", "layout_cases.py"
 OF_TENSORFLOW = "tensorflow_cases.py", "graph_cases.py", "session_cases.py", "library_cases.py"
+OF_TENSORFLOW += ("overlap_cases.py",)
 
 
 def run_job(*arguments, backend="tensorflow", python=None, **variables):
@@ -46,6 +47,7 @@ def test_fit_and_a_tape_train_like_one_process_and_names_stay():
     chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
     chosen += " or different_orders or parallel_calls or without_a_match or a_session_broadcasts"
     chosen += " or each_wrapping or only_some_have or after_any_loading or methods_of_a_tape"
+    chosen += " or (the_last_layer and not True)"
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
     files = *OF_KERAS, *OF_TENSORFLOW, "interface_cases.py"
     assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)
@@ -57,7 +59,8 @@ def test_all_cases_with_tensorflow(is_legacy):
 
 
 def test_graphs_need_only_one_inter_op_thread():
-    assert_cases_pass("graph_cases.py", "-k", "not saved_model", TF_NUM_INTEROP_THREADS="1")
+    files = "graph_cases.py", "overlap_cases.py"
+    assert_cases_pass(*files, "-k", "not saved_model", TF_NUM_INTEROP_THREADS="1")
 
 
 def python_of(release):

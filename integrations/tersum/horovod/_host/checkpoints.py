@@ -18,11 +18,12 @@ from typing import Any
 import numpy as np
 
 from tersum._exchange.kept import Planned
+from tersum._exchange.layouts import planned_shape
 
 from .calls import Array
 from .sources import Source, known_source, source_of
 
-_FORMAT = 1
+_FORMAT = 2  # In format 1 the planned shapes are those of the variables.
 
 
 @dataclasses.dataclass(eq=False)
@@ -113,6 +114,12 @@ def from_bytes(data: bytes, variables: Sequence[Any]) -> None:
         _attach(entry, [arrays[f"{number}.{part}"] for part in range(count)], variables)
 
 
+def _fits(variable: Any, planned: tuple[int, ...]) -> bool:
+    """An exchange that has resumed from format 1 keeps its shapes, since its state has them."""
+    shape = tuple(variable.shape)
+    return planned in (shape, planned_shape(shape))
+
+
 def _attach(entry: dict[str, Any], parts: list[Array], variables: Sequence[Any]) -> None:
     """Gives the state of one exchange to those of its variables that have kept their shapes."""
     planned = [Planned(name, tuple(shape), *rest) for name, shape, *rest in entry["planned"]]
@@ -120,7 +127,7 @@ def _attach(entry: dict[str, Any], parts: list[Array], variables: Sequence[Any])
     names = {
         source_of(variables[position]): name
         for position, name in entry["names"]
-        if position < len(variables) and tuple(variables[position].shape) == shapes[name]
+        if position < len(variables) and _fits(variables[position], shapes[name])
     }
     states, key = parts[: entry["states"]], hashlib.blake2b(parts[0].data).digest()
     saved = _waiting.get(key)

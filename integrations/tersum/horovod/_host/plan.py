@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import copy
 import math
 import secrets
 import threading
 import warnings
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import numpy as np
-
-from tersum._arrays import Array as Memory
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
+from tersum._exchange.layouts import planned_shape
+from tersum._work import Work
 
 from .. import _job, _timeline
 from .._basics import Sum, at_end
@@ -25,9 +25,10 @@ from .._objects import allgather_object, broadcast_object
 from . import calls
 from .calls import Array
 from .checkpoints import Saved
+from .early import EarlyStart
 from .options import Options
 from .replicas import Replicas
-from .sources import Source, is_finite
+from .sources import Dense, Source, is_finite, memory_of
 
 _plans: weakref.WeakSet[Plan] = weakref.WeakSet()
 
@@ -43,12 +44,15 @@ class Plan:
         self._options = options
         self._exchange = kept.KeptExchange()
         self._names: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
-        self._identity = ""  # the same on all ranks, and new whenever the plan changes
+        self.identity = ""  # the same on all ranks, and new whenever the plan changes
+        self._places: dict[str, int] = {}  # the exchange's index of each name
+        self._works: list[Work] = []  # of the present step
         self._scale = 1.0  # the loss scale that the residuals have
         self._momenta: dict[str, float] = {}  # those that compressors apply, and that we undo
         self._velocities: dict[str, Array] = {}  # the last results of these compressors
         self.other_counts: collections.Counter[str] = collections.Counter()
         self.replicas = Replicas()
+        self.early = EarlyStart(self, options.process_set)
         self.lock = threading.RLock()  # for a step, since any thread may save
         # The names under which a checkpoint has put variables into the exchange, until their step.
         self._reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
@@ -58,6 +62,7 @@ class Plan:
 
     def close(self, reason: str = "a step has failed") -> None:
         """Frees the exchanges and drops their residuals. The next step plans anew."""
+        self.early.forget()
         while self._earlier:
             self._earlier.pop().close(reason)
         if self._exchange.is_stateful:
@@ -66,7 +71,16 @@ class Plan:
         self._exchange.close()
         self._names.clear()
         self._reserved.clear()
-        self._identity, self._velocities = "", {}
+        self.identity, self._velocities, self._works = "", {}, []
+
+    @contextlib.contextmanager
+    def closed_on_failure(self) -> Iterator[None]:
+        """Closes the plan if the block raises, since a step may then be half done."""
+        try:
+            yield
+        except BaseException:
+            self.close()
+            raise
 
     def counters(self) -> collections.Counter[str]:
         """Returns this rank's counters, with those of the gradients that take other ways."""
@@ -79,12 +93,15 @@ class Plan:
     def signature(self, sources: Sequence[Source]) -> str:
         """Returns a text that is equal on the ranks whose plans hold these variables alike."""
         plans = *self._earlier, self
-        return repr([(plan._identity, [plan._names.get(s) for s in sources]) for plan in plans])
+        return repr([(plan.identity, [plan._names.get(s) for s in sources]) for plan in plans])
+
+    def holds(self, source: Source) -> bool:
+        """Returns whether one of its exchanges has a variable."""
+        return any(source in plan._names for plan in (*self._earlier, self))
 
     def include(self, sources: Sequence[Source]) -> None:
         """Adds the variables that are missing, and keeps the residuals. This is collective."""
-        plans = *self._earlier, self
-        new = [source for source in sources if all(source not in plan._names for plan in plans)]
+        new = [source for source in sources if not self.holds(source)]
         if not new:
             return
         reserved = [self._reserved.get(source) for source in new], set(self._reserved.values())
@@ -92,7 +109,7 @@ class Plan:
         answers = allgather_object(own, process_set=self._options.process_set)
         # Ranks free dropped variables at different times, and may name their variables differently.
         alive = set.intersection(*(answer[0] for answer in answers))
-        _, new_names, self._identity, _ = answers[0]
+        _, new_names, self.identity, _ = answers[0]
         # Only the rank whose checkpoint was chosen has reserved names.
         saved_names, kept_free = max((answer[3] for answer in answers), key=lambda one: len(one[1]))
         for source, name in list(self._names.items()):
@@ -108,7 +125,8 @@ class Plan:
                 while name in taken:
                     name = f"{len(taken)}.{name}"
                 taken.add(name)
-                planned.append(kept.Planned(name, source.shape, calls.type_code(source.dtype), 0))
+                kind = planned_shape(source.shape), calls.type_code(source.dtype)
+                planned.append(kept.Planned(name, *kind, 0, source.on_device))
             self._names[source] = saved_name or name
         if planned != present:
             self._replan(planned)
@@ -125,7 +143,8 @@ class Plan:
             fetchable=True,
         )
         for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
-        try:
+        self._places = {gradient.name: index for index, gradient in enumerate(planned)}
+        with self.closed_on_failure():
             self._exchange.replan(
                 communicator,
                 [gradient._replace(position=index) for index, gradient in enumerate(planned)],
@@ -137,9 +156,6 @@ class Plan:
                 self._exchange.restore()
             self._find_momenta()
             self._failure = ""
-        except BaseException:
-            self.close()
-            raise
 
     @property
     def has_state(self) -> bool:
@@ -151,6 +167,7 @@ class Plan:
         with self.lock:
             if not self._exchange.is_stateful:
                 return Saved([], [], 1.0, {}, {}, self._failure) if self._failure else None
+            self.early.cancel()
             states, missing = self._exchange.fetch()
             if missing:
                 message = f"the checkpoint lacks the other ranks' residuals: {missing}"
@@ -181,7 +198,8 @@ class Plan:
         )
         self._leave_behind(staying)
         self._scale, self._velocities = scale, velocities
-        self._replan(planned, states)
+        on_device = any(source.on_device for source in sources)
+        self._replan([one._replace(on_device=on_device) for one in planned], states)
         if holder == process_set.rank():
             for source in restored:
                 self._reserved[source], source.plan = saved.names[source], weakref.ref(self)
@@ -194,8 +212,8 @@ class Plan:
     def _leave_behind(self, staying: Sequence[set[str]]) -> None:
         """Begins a new exchange. Each plan so far keeps only the variables with these names."""
         last = copy.copy(self)
-        plans, last._earlier, self._earlier = [*self._earlier, last], [], []
-        self._exchange, self._identity = kept.KeptExchange(), ""
+        plans, last._earlier, self._earlier, self._works = [*self._earlier, last], [], [], []
+        self._exchange, self.identity = kept.KeptExchange(), ""
         self._names, self._reserved = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
         for plan, names in zip(plans, staying):
             for source, name in list(plan._names.items()):
@@ -225,59 +243,49 @@ class Plan:
         self._momenta = applied if own else {}
         self._velocities = {k: v for k, v in self._velocities.items() if k in self._momenta}
 
-    def reduce(
-        self, gradients: Mapping[Source, Array], scale: float, has_overflow: bool
-    ) -> dict[Source, Array]:
-        """Returns the reduced gradients of variables that the plan includes, in new arrays.
+    def submit(self, source: Source, gradient: Dense, scale: float) -> None:
+        """Starts to reduce the gradient of a variable that the plan holds, in place.
 
         scale: the factor by which the loss was multiplied.
+        """
+        plan = next(plan for plan in (*self._earlier, self) if source in plan._names)
+        if scale != plan._scale and 0 < scale < math.inf:
+            plan._exchange.scale_residuals(scale / plan._scale)
+            for velocity in plan._velocities.values():
+                velocity *= scale / plan._scale
+            plan._scale = scale
+        name, (memory, stream) = plan._names[source], memory_of(gradient)
+        plan._works.append(plan._exchange.submit({plan._places[name]: memory}, stream))
+        _timeline.record(f"allreduce.{name}", "allreduce", plan._works[-1])
+
+    def end_step(self, results: Mapping[Source, Dense], has_overflow: bool) -> None:
+        """Skips the variables that were not submitted, and waits until the others have `results`.
+
         has_overflow: whether any gradient of the step is not finite on some rank. Such a step
             leaves the residuals as they were, since loss scaling will skip it.
         """
-        results: dict[Source, Array] = {}
+        used = [plan for plan in (*self._earlier, self) if plan._works]
+        for plan in used:
+            plan._exchange.skip_rest()
+        for plan in used:
+            for work in plan._works:
+                work.wait()
+            plan._works = []
+            if has_overflow or (plan._momenta and not all(map(is_finite, results.values()))):
+                plan._exchange.rollback()
+                continue
+            plan._exchange.commit()
+            for source, result in results.items() if plan._momenta else ():
+                plan._undo_momentum(plan._names.get(source, ""), result)
+
+    def roll_back(self) -> None:
+        """Discards the present step of each exchange. All ranks must do so equally often."""
         for plan in *self._earlier, self:
-            if own := {s: array for s, array in gradients.items() if s in plan._names}:
-                try:
-                    results.update(plan._reduce(own, scale, has_overflow))
-                except BaseException:
-                    self.close()
-                    raise
-        return results
+            if plan._exchange.gradients:
+                plan._exchange.rollback()
+            plan._works = []
 
-    def _reduce(
-        self, gradients: Mapping[Source, Array], scale: float, has_overflow: bool
-    ) -> dict[Source, Array]:
-        """Does what reduce() does, for variables of this plan's own exchange."""
-        if scale != self._scale and 0 < scale < math.inf:
-            self._exchange.scale_residuals(scale / self._scale)
-            for velocity in self._velocities.values():
-                velocity *= scale / self._scale
-            self._scale = scale
-        predivide = self._options.predivide
-        results = {source: np.array(array, order="C") for source, array in gradients.items()}
-        places = {gradient.name: gradient for gradient in self._exchange.gradients}
-        bucket = {}
-        for source, array in results.items():
-            if predivide != 1:
-                array /= predivide
-            code = calls.type_code(array.dtype)
-            memory = Memory(array.ctypes.data, array.size, code, False, array, array.shape)
-            bucket[places[self._names[source]].position] = memory
-        work = self._exchange.submit(bucket)
-        self._exchange.skip_rest()
-        _timeline.record("gradients", "allreduce", work)
-        work.wait()
-        if has_overflow or not all(map(is_finite, results.values())):
-            self._exchange.rollback()
-            return results
-        self._exchange.commit()
-        for source, array in results.items():
-            self._undo_momentum(self._names[source], array)
-            if predivide != 1:
-                array *= predivide
-        return results
-
-    def _undo_momentum(self, name: str, result: Array) -> None:
+    def _undo_momentum(self, name: str, result: Any) -> None:
         """Turns a compressor's velocity m v + g into g, from which SGD computes it again."""
         if name in self._momenta:
             last, self._velocities[name] = self._velocities.get(name), result.copy()

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from .._basics import Average, Sum, guarded
-from .._compression import NoneCompressor, Spec
-from . import calls
+from .._basics import guarded
+from . import calls, plain
 from .checkpoints import load_deferred
+from .early import Backward
 from .options import Options
 from .plan import Plan, plan_of_tapes
 from .sources import (
+    Dense,
     Gradient,
     Reduced,
     Source,
@@ -23,16 +23,46 @@ from .sources import (
     added,
     as_dense,
     is_finite,
+    kind_of,
     times,
-    values_of,
 )
 from .vote import Vote
 
 _COUNTERS = "steps", "sent_bytes", "dense_bytes"
 
+# Returns a copy of a variable's gradient that the exchange may overwrite, where the variable is.
+Stage = Callable[[Source, Dense], Dense]
+
+
+def _on_host(_: Source, gradient: Dense) -> Dense:
+    return np.array(gradient, order="C")
+
+
+class _Step(NamedTuple):
+    """The arguments of reduce(), when the step's backward passes have been added up."""
+
+    sources: Sequence[Source]
+    gradients: Sequence[Gradient]
+    checksums: Sequence[int | None]
+    kinds: Sequence[type] | None  # those that a graph has fixed
+    scale: float
+    applies: bool
+    may_overflow: bool
+    stage: Stage
+    backward: Backward | None
+
+    def part(self, indices: Sequence[int]) -> _Step:
+        """Returns the step of some of the variables."""
+        return self._replace(
+            sources=[self.sources[index] for index in indices],
+            gradients=[self.gradients[index] for index in indices],
+            checksums=[self.checksums[index] for index in indices],
+            kinds=self.kinds and [self.kinds[index] for index in indices],
+        )
+
 
 class Reducer:
-    """Accumulates and reduces gradients in host memory. It never changes the arrays that it gets.
+    """Accumulates and reduces gradients. It never changes those that it gets.
 
     Dense gradients of variables go through a gradient exchange, and sparse ones are all-gathered.
     """
@@ -42,10 +72,12 @@ class Reducer:
         self.options = options
         self.local: set[Source] = set()  # the variables that each rank keeps for itself
         self.passes = 0  # the backward passes since the last step
+        self.plan = plan_of_tapes(options) if is_tape else Plan(options)
         self._to_tensor = to_tensor
-        self._plan = plan_of_tapes(options) if is_tape else Plan(options)
         self._sums: dict[Source, Gradient] = {}
-        self._lock = threading.Lock()
+        self._checksums: dict[Source, int | None] = {}  # of all that is in a sum
+        self._sums_may_overflow = False
+        self._factor = 1 / options.passes if options.averages_passes else 1
         # If reduce() has set it, the caller passes it the digest of each variable, on all ranks.
         self.check: Callable[[Sequence[int]], None] | None = None
 
@@ -62,12 +94,35 @@ class Reducer:
             )
         if not process_set.included() or process_set.size() > 1:
             return not process_set.included()
-        return not (self._plan.has_state or any(source and source.loaded for source in sources))
+        return not (self.plan.has_state or any(source and source.loaded for source in sources))
 
     def statistics(self) -> dict[str, int]:
         """Returns this rank's totals of steps, sent_bytes and dense_bytes."""
-        counters = self._plan.counters()
+        counters = self.plan.counters()
         return {name: counters[name] for name in _COUNTERS}
+
+    def offer(
+        self, backward: Backward, index: int, gradient: Dense, stage: Stage = _on_host
+    ) -> None:
+        """Starts to reduce a gradient of a pass that is under way, if the step is as usual.
+
+        It waits for no rank. reduce() must still get all gradients, with their present values.
+        """
+        site, plan = backward.site, self.plan
+        source = site.sources[index]
+        if source not in site.eligible or not plan.lock.acquire(blocking=False):
+            return
+        try:
+            is_due = self.passes == self.options.passes - 1
+            is_kept = source in self.local or (site.applies and source.pending)
+            is_planned = plan.holds(source) and not source.loaded
+            if is_due and is_planned and not is_kept and plan.early.takes(backward):
+                total: Gradient = gradient
+                if self.options.passes > 1:
+                    total = times(added(self._sums.get(source), gradient, source), self._factor)
+                plan.early.add(backward, source, total, self._staged(source, total, stage))
+        finally:
+            plan.lock.release()
 
     def reduce(
         self,
@@ -77,81 +132,102 @@ class Reducer:
         *,
         applies: bool,
         is_graph: bool,
+        stage: Stage = _on_host,
+        backward: Backward | None = None,
+        may_overflow: bool = True,
+        checksum_of: Callable[[int], int] | None = None,
     ) -> list[Gradient] | None:
         """Returns the reduced gradients, or None if the step needs further backward passes.
 
         scale: the factor by which the loss was multiplied.
         applies: whether the caller applies the results. Otherwise the program gets them.
         is_graph: whether each result must be None, sparse or dense just like its input.
+        backward: the pass that has offered these gradients.
+        may_overflow: False if the framework has found all gradients finite.
+        checksum_of: hashes the gradient with an index. A framework without tapes needs none.
         """
-        kinds = [type(gradient) for gradient in gradients] if is_graph else None
-        with self._lock, self._plan.lock:
-            self.check = None
-            for source in sources:
+        kinds = list(map(kind_of, gradients)) if is_graph else None
+        with self.plan.lock:
+            self.check, checksums = None, []
+            for index, source in enumerate(sources):
                 source.reductions += 1
-            if self.options.passes > 1:
-                for source, gradient in zip(sources, gradients):
-                    self._sums[source] = added(self._sums.get(source), gradient, source)
-                self.passes = (self.passes + 1) % self.options.passes
-                if self.passes:
-                    return None
-                factor = 1 / self.options.passes if self.options.averages_passes else 1
-                # Variables that only an earlier pass has used wait for their next step.
-                gradients = [times(self._sums.pop(source, None), factor) for source in sources]
-            if self.is_alone(sources):
-                return list(gradients)
-            results: list[Gradient] = guarded(self._step, sources, gradients, scale, applies, kinds)
+                is_marked = applies and source.pending and source.pending[0] is Reduced.SHARED
+                checksums.append(checksum_of(index) if is_marked and checksum_of else None)
+            options = scale, applies, may_overflow, stage, backward
+            step = self._accumulate(_Step(sources, gradients, checksums, kinds, *options))
+            results = None if step is None else list(step.gradients)
+            if step is not None and not self.is_alone(sources):
+                results = guarded(self._step, step)
+            for source in sources:
+                if applies and source.pending:
+                    source.pending.popleft()
             return results
 
-    def _step(
-        self,
-        sources: Sequence[Source],
-        gradients: Sequence[Gradient],
-        scale: float,
-        applies: bool,
-        kinds: list[type] | None,
-    ) -> list[Gradient]:
+    def _accumulate(self, step: _Step) -> _Step | None:
+        """Adds a backward pass to the sums. After a step's last one it returns these."""
+        if self.options.passes == 1:
+            return step
+        self.passes = (self.passes + 1) % self.options.passes
+        totals = {} if self.passes else self.plan.early.totals(step.backward)
+        for source, gradient, own in zip(step.sources, step.gradients, step.checksums):
+            if source not in totals:
+                self._sums[source] = added(self._sums.get(source), gradient, source)
+            both = self._checksums.get(source, 0), own
+            self._checksums[source] = None if None in both else hash(both)
+            self._sums_may_overflow |= step.may_overflow or source.dtype == np.float16
+        if self.passes:
+            return None
+        sums = [(source, self._sums.pop(source, None)) for source in step.sources]
+        step = step._replace(
+            gradients=[totals[s] if s in totals else times(g, self._factor) for s, g in sums],
+            checksums=[self._checksums.pop(source, None) for source in step.sources],
+            may_overflow=self._sums_may_overflow,
+        )
+        # Variables that only an earlier pass has used wait for their next step.
+        self._sums_may_overflow &= bool(self._sums)
+        return step
+
+    def _step(self, step: _Step) -> list[Gradient]:
         """Reduces the gradients that all ranks share, and scales the local ones."""
-        results, shared, marks = list(gradients), [], []
-        for index, source in enumerate(sources):
-            is_scaled = applies and source.reduced is Reduced.LOCAL
+        results, indices, marks = list(step.gradients), [], []
+        for index, source in enumerate(step.sources):
+            is_scaled = step.applies and source.pending and source.pending[0] is Reduced.LOCAL
             is_local = is_scaled or source in self.local
             marks.append(Reduced.LOCAL if is_local else Reduced.SHARED)
             if not is_local:
-                shared.append(index)
+                indices.append(index)
             elif not is_scaled and self.options.scale_local_gradients:
                 results[index] = times(results[index], 1 / self.options.process_set.size())
-        shared_sources = [sources[index] for index in shared]
-        shared_gradients = [gradients[index] for index in shared]
-        vote = Vote(
-            self.options,
-            shared_sources,
-            shared_gradients,
-            fixed_kinds=kinds and [kinds[index] for index in shared],
-            may_be_reduced=applies,
-            signature=self._plan.signature(shared_sources),
-            has_overflow=not all(map(is_finite, gradients)),
-            wants_check=any(
-                gradient is not None and self._plan.replicas.is_open(source)
-                for source, gradient in zip(shared_sources, shared_gradients)
-            ),
-            has_loaded=self.options.spec is not None and any(s.loaded for s in shared_sources),
-        )
+        shared = step.part(indices)
+        vote = self._vote(shared, step.may_overflow and not all(map(is_finite, step.gradients)))
         if vote.wants_check:
-            self.check = functools.partial(self._check, vote, shared, shared_sources, applies)
-        if not vote.has_same_plan:  # as when one rank has loaded its model again
-            self._plan.close("the ranks' variables changed")
-        if vote.has_loaded and vote.has_all_ranks:
-            self._plan.resume(shared_sources)
-        reduced = self._exchange(vote, shared_sources, shared_gradients, scale)
+            self.check = functools.partial(self._check, vote, indices, shared.sources, step.applies)
+        reduced = self._exchange(vote, shared)
         if vote.has_overflow and all(map(is_finite, reduced)):
             # A compressor has dropped it, or it was in a local gradient. All ranks must skip.
             reduced = [times(gradient, np.nan) for gradient in reduced]
-        for index, result in zip(shared, reduced):
+        for index, result in zip(indices, reduced):
             results[index] = result
-        for source, mark in zip(sources, marks):
-            source.reduced = Reduced.NO if applies else mark
+        for source, mark in zip(step.sources, marks):
+            source.pending.extend([] if step.applies else [mark])
         return results
+
+    def _vote(self, step: _Step, has_overflow: bool) -> Vote:
+        return Vote(
+            self.options,
+            step.sources,
+            step.gradients,
+            fixed_kinds=step.kinds,
+            checksums=step.checksums,
+            early=self.plan.early.report(step.backward),
+            signature=self.plan.signature(step.sources),
+            has_overflow=has_overflow,
+            wants_check=any(
+                gradient is not None and self.plan.replicas.is_open(source)
+                for source, gradient in zip(step.sources, step.gradients)
+            ),
+            has_loaded=self.options.spec is not None and any(s.loaded for s in step.sources),
+        )
 
     def _check(
         self,
@@ -165,79 +241,61 @@ class Reducer:
         self.check = None
         own = [int(digests[index]) for index in shared]
         kinds = [vote.kind(index) for index in range(len(shared))]
-        self._plan.replicas.check(sources, own, kinds, applies, self.options.process_set)
+        self.plan.replicas.check(sources, own, kinds, applies, self.options.process_set)
 
-    def _exchange(
-        self,
-        vote: Vote,
-        sources: Sequence[Source],
-        gradients: Sequence[Gradient],
-        scale: float,
-    ) -> list[Gradient]:
+    def _exchange(self, vote: Vote, step: _Step) -> list[Gradient]:
         """Sends each gradient in the way that suits it, and returns the results."""
-        plan, results = self._plan, list(gradients)
-        has_exchange = self.options.spec is not None and vote.has_all_ranks
+        options, results = self.options, list(step.gradients)
+        has_exchange = options.spec is not None and vote.has_all_ranks
         planned: dict[Source, int] = {}
-        plain, sparse = [], []
-        for index, source in enumerate(sources):
+        dense, sparse = [], []
+        for index, source in enumerate(step.sources):
             if vote.is_reduced(index):
                 continue
             if vote.kind(index) is Sparse:
                 sparse.append(index)
             elif vote.kind(index) is np.ndarray:
-                results[index] = dense = as_dense(gradients[index], source)
-                if has_exchange and source.is_variable and dense.size and source not in planned:
+                is_suited = source.is_variable and 0 not in source.shape and source not in planned
+                if has_exchange and is_suited:
                     planned[source] = index
                 else:
-                    plain.append(index)
-        if planned:
-            plan.include(list(planned))
-            arrays = {source: as_dense(results[i], source) for source, i in planned.items()}
-            for source, result in plan.reduce(arrays, scale, vote.has_overflow).items():
-                results[planned[source]] = result
-        sent_before = calls.sent_bytes(self.options.process_set)
-        for indices, send in (plain, self._allreduce), (sparse, self._allgather):
+                    dense.append(index)
+        for source, result in self._through_plan(vote, step, planned).items():
+            results[planned[source]] = times(result, options.predivide)
+        sent_before = calls.sent_bytes(options.process_set)
+        allreduce = functools.partial(plain.allreduce, options=options, to_tensor=self._to_tensor)
+        allgather = functools.partial(plain.allgather, options=options)
+        for indices, send in (dense, allreduce), (sparse, allgather):
             if indices:
-                for index, gradient in zip(
-                    indices, send([(sources[i], results[i]) for i in indices])
-                ):
+                pairs = [(step.sources[index], results[index]) for index in indices]
+                for index, gradient in zip(indices, send(pairs)):
                     results[index] = gradient
-        sent = calls.sent_bytes(self.options.process_set) - sent_before
-        steps = int(bool(planned or plain or sparse))
-        plan.other_counts.update(steps=steps, sent_bytes=sent, dense_bytes=sent)
+        sent = calls.sent_bytes(options.process_set) - sent_before
+        steps = int(bool(planned or dense or sparse))
+        self.plan.other_counts.update(steps=steps, sent_bytes=sent, dense_bytes=sent)
         return results
 
-    def _allreduce(self, pairs: Sequence[tuple[Source, Gradient]]) -> Sequence[Gradient]:
-        """Reduces dense gradients without an exchange, and so without Tersum's compressors."""
-        options = self.options
-        compression = (
-            NoneCompressor if isinstance(options.compression, Spec) else options.compression
-        )
-        to_tensor = self._to_tensor if options.spec is None else np.asarray
-        packed = [compression.compress(to_tensor(gradient)) for _, gradient in pairs]
-        results = calls.allreduce(
-            [np.asarray(tensor) for tensor, _ in packed],
-            options.op,
-            options.process_set,
-            scales=(1 / options.predivide, options.predivide),
-        )
-        return [
-            np.asarray(compression.decompress(to_tensor(result), context))
-            for result, (_, context) in zip(results, packed)
-        ]
+    def _through_plan(
+        self, vote: Vote, step: _Step, planned: dict[Source, int]
+    ) -> dict[Source, Dense]:
+        """Brings the plan up to date, and reduces the variables with these indices in it."""
+        plan, resumes = self.plan, vote.has_loaded and vote.has_all_ranks
+        plan.early.end_openings(vote)
+        if not vote.has_same_plan:  # as when one rank has loaded its model again
+            plan.close("the ranks' variables changed")
+        fits = not resumes and all(map(plan.holds, planned)) and vote.early <= {*planned.values()}
+        with plan.closed_on_failure():
+            results = plan.early.settle(step.backward, vote, fits)
+        if resumes:
+            plan.resume(step.sources)
+        plan.include(list(planned))
+        with plan.closed_on_failure():
+            for source, index in planned.items():
+                if source not in results:
+                    results[source] = self._staged(source, step.gradients[index], step.stage)
+                    plan.submit(source, results[source], step.scale)
+            plan.end_step(results, vote.has_overflow)
+        return results
 
-    def _allgather(self, pairs: Sequence[tuple[Source, Gradient]]) -> Sequence[Gradient]:
-        """Reduces sparse gradients by concatenating the rows of all ranks."""
-        options = self.options
-        if options.op not in (Average, Sum):
-            raise ValueError(
-                "sparse gradients can be summed or averaged: pass sparse_as_dense=True"
-            )
-        arrays = []
-        for source, gradient in pairs:
-            if not isinstance(gradient, Sparse):
-                gradient = Sparse(np.empty((0, *source.shape[1:]), source.dtype), np.empty(0))
-            arrays += [values_of(gradient), gradient.indices.astype(np.int64)]
-        gathered = [array for array, _ in calls.allgather(arrays, options.process_set)]
-        factor = 1 / options.process_set.size() if options.op == Average else 1
-        return [times(Sparse(*pair), factor) for pair in zip(gathered[::2], gathered[1::2])]
+    def _staged(self, source: Source, gradient: Gradient, stage: Stage) -> Dense:
+        return stage(source, as_dense(times(gradient, 1 / self.options.predivide), source))

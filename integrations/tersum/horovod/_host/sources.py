@@ -1,7 +1,9 @@
-"""Describes gradients in host memory, and the variables that they belong to."""
+"""Describes gradients, and the variables that they belong to."""
 
 from __future__ import annotations
 
+import abc
+import collections
 import enum
 import re
 import weakref
@@ -10,7 +12,11 @@ from typing import Any, NamedTuple, Union
 
 import numpy as np
 
-from .calls import Array
+from tersum._arrays import Array as Memory
+
+from .calls import Array, type_code
+
+_MOST_PENDING = 16  # A program need not apply the gradients that it asks for.
 
 
 class Sparse(NamedTuple):
@@ -20,13 +26,43 @@ class Sparse(NamedTuple):
     indices: Array
 
 
-Gradient = Union[Array, Sparse, None]
+class Resident(abc.ABC):
+    """A dense gradient that stays in its framework's memory, such as a GPU's.
+
+    The usual step needs only memory(). The other methods go through the host unless a subclass
+    has its own.
+    """
+
+    shape: tuple[int, ...]
+
+    @abc.abstractmethod
+    def memory(self) -> tuple[Memory, int | None]:
+        """Returns its elements, and the stream on which they are computed."""
+
+    @abc.abstractmethod
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
+        """Returns its values in host memory."""
+
+    def times(self, factor: float) -> Gradient:
+        """Does what the function of this name does."""
+        return times(np.asarray(self), factor)
+
+    def plus(self, total: Gradient, source: Source) -> Gradient:
+        """Does what added() does."""
+        return added(total, np.asarray(self), source)
+
+    def is_finite(self) -> bool:
+        """Does what the function of this name does."""
+        return is_finite(np.asarray(self))
+
+
+Dense = Union[Array, Resident]
+Gradient = Union[Dense, Sparse, None]
 
 
 class Reduced(enum.Enum):
     """Says what a tape or compute_gradients() has done to a gradient that is yet to be applied."""
 
-    NO = enum.auto()
     SHARED = enum.auto()
     LOCAL = enum.auto()
 
@@ -43,7 +79,9 @@ class Source:
         self.dtype = np.dtype(getattr(value.dtype, "as_numpy_dtype", value.dtype))
         name = (getattr(value, "path", None) or value.name) if is_variable else "a tensor"
         self.name = re.sub(r":\d+$", "", name).replace("/", ".")
-        self.reduced = Reduced.NO
+        self.on_device = False  # whether an exchange gets its gradient in a GPU's memory
+        # A mark for each gradient that has been reduced and not applied, from the oldest.
+        self.pending: collections.deque[Reduced] = collections.deque(maxlen=_MOST_PENDING)
         self.plan: Callable[[], Any] = lambda: None  # returns the Plan that has last reduced it
         self.loaded: Any = None  # the checkpoints.Saved from which its next step goes on
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
@@ -73,23 +111,33 @@ def source_of(variable: Any) -> Source:
     return _sources[id(owner)]
 
 
-def values_of(gradient: Array | Sparse) -> Array:
-    """Returns the array that holds a gradient's numbers."""
-    return gradient.values if isinstance(gradient, Sparse) else gradient
+def kind_of(gradient: Gradient) -> type:
+    """Returns np.ndarray for any dense gradient, Sparse, or the type of None."""
+    return np.ndarray if isinstance(gradient, Resident) else type(gradient)
+
+
+def memory_of(dense: Dense) -> tuple[Memory, int | None]:
+    """Returns the elements of a contiguous gradient, and the stream on which they are computed."""
+    if isinstance(dense, Resident):
+        return dense.memory()
+    code = type_code(dense.dtype)
+    return Memory(dense.ctypes.data, dense.size, code, False, dense, dense.shape), None
 
 
 def times(gradient: Gradient, factor: float) -> Gradient:
     """Returns a gradient multiplied by `factor`, in its own dtype."""
     if gradient is None or factor == 1:
         return gradient
-    values = values_of(gradient)
+    if isinstance(gradient, Resident):
+        return gradient.times(factor)
+    values = gradient.values if isinstance(gradient, Sparse) else gradient
     product = np.asarray(values * factor, values.dtype)
     return Sparse(product, gradient.indices) if isinstance(gradient, Sparse) else product
 
 
-def as_dense(gradient: Gradient, source: Source) -> Array:
-    """Returns a gradient as an array of its variable's shape. None becomes zeros."""
-    if isinstance(gradient, np.ndarray):
+def as_dense(gradient: Gradient, source: Source) -> Dense:
+    """Returns a gradient in its variable's shape. None becomes zeros."""
+    if isinstance(gradient, (np.ndarray, Resident)):
         return gradient
     dense = np.zeros(source.shape, source.dtype)
     if gradient is not None:
@@ -101,15 +149,19 @@ def added(total: Gradient, gradient: Gradient, source: Source) -> Gradient:
     """Returns the sum of two gradients, which shares no memory with the second."""
     if gradient is None:
         return total
-    if not isinstance(gradient, Sparse):
-        return np.asarray(as_dense(total, source) + gradient)
-    if total is None:
+    if isinstance(gradient, Resident):
+        return gradient.plus(total, source)
+    if isinstance(gradient, Sparse) and total is None:
         return Sparse(gradient.values.copy(), gradient.indices.copy())
-    if isinstance(total, Sparse):
+    if isinstance(gradient, Sparse) and isinstance(total, Sparse):
         return Sparse(*(np.concatenate(pair) for pair in zip(total, gradient)))
-    return total + as_dense(gradient, source)
+    first, second = (np.asarray(as_dense(one, source)) for one in (total, gradient))
+    return np.asarray(first + second)
 
 
 def is_finite(gradient: Gradient) -> bool:
     """Returns whether a gradient has no infinity and no NaN."""
-    return gradient is None or bool(np.isfinite(values_of(gradient)).all())
+    if isinstance(gradient, Resident):
+        return gradient.is_finite()
+    values = gradient.values if isinstance(gradient, Sparse) else gradient
+    return values is None or bool(np.isfinite(values).all())

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-import zlib
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,24 +15,26 @@ from .._basics import Max
 from ..common.exceptions import HorovodInternalError
 from . import calls
 from .options import Options
-from .sources import Gradient, Reduced, Source, Sparse
+from .sources import Gradient, Source, Sparse
 
 # The columns of a variable. The first four hold 1 + the last rank to which they apply, or 0.
 # A number that is sent with both signs is equal on all ranks if its maxima add up to 0.
-_DENSE, _SPARSE, _NEEDS_NONE, _NEEDS_SPARSE, _CHECKSUM, _MINUS_CHECKSUM = range(6)
-_NO_CHECKSUM = 1 << 32
+_DENSE, _SPARSE, _NEEDS_NONE, _NEEDS_SPARSE, _CHECKSUM, _MINUS_CHECKSUM, _EARLY = range(7)
+_NO_CHECKSUM = 1 << 56
 
 
-def _checksum(gradient: Gradient) -> int:
-    checksum = 0
-    for array in gradient if isinstance(gradient, Sparse) else [gradient]:
-        if array is not None:
-            checksum = zlib.crc32(np.ravel(array).view(np.uint8).data, checksum)
-    return checksum
-
-
-def _digest(text: str) -> int:
+def digest(text: str) -> int:
+    """Returns a hash of 56 bits that is the same on all ranks."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "little")
+
+
+class Early(NamedTuple):
+    """What a rank has done before the vote. early.py explains it."""
+
+    sources: set[Source]  # the variables whose gradients of this step it may have sent
+    opening: int  # the number of the opening in which it waits, or 0
+    rollbacks: int  # with the one that it needs if it has sent gradients of another step
+    absences: int
 
 
 class Vote:
@@ -45,7 +47,8 @@ class Vote:
         gradients: Sequence[Gradient],
         *,
         fixed_kinds: Sequence[type] | None,
-        may_be_reduced: bool,
+        checksums: Sequence[int | None],
+        early: Early,
         signature: str,
         has_overflow: bool,
         wants_check: bool,
@@ -54,7 +57,7 @@ class Vote:
         """Takes the vote, which is collective. Its errors are raised on all ranks.
 
         fixed_kinds: the type that each result must have, if a graph has fixed that.
-        may_be_reduced: whether to look for gradients that a tape has reduced already.
+        checksums: one for each gradient that a tape may have reduced already.
         signature: that of this rank's plan.
         has_overflow: whether this rank has a gradient that is not finite.
         wants_check: whether this rank has a variable whose replicas are yet to be compared.
@@ -62,30 +65,34 @@ class Vote:
         """
         self._ranks = options.process_set.ranks
         own = options.process_set.rank()
-        table = np.zeros((len(sources), 6), np.int64)
-        for index, (source, gradient) in enumerate(zip(sources, gradients)):
-            row = table[index]
+        table = np.zeros((len(sources), 7), np.int64)
+        for index, (row, gradient, checksum) in enumerate(zip(table, gradients, checksums)):
             if gradient is not None:
                 row[_SPARSE if isinstance(gradient, Sparse) else _DENSE] = own + 1
             if fixed_kinds is not None and fixed_kinds[index] is not np.ndarray:
                 row[_NEEDS_SPARSE if fixed_kinds[index] is Sparse else _NEEDS_NONE] = own + 1
-            if may_be_reduced and source.reduced is Reduced.SHARED:
-                row[_CHECKSUM] = _checksum(gradient)
-                row[_MINUS_CHECKSUM] = -row[_CHECKSUM]
-            else:
+            if checksum is None:
                 row[_CHECKSUM] = _NO_CHECKSUM
+            else:
+                row[_CHECKSUM] = checksum % _NO_CHECKSUM
+                row[_MINUS_CHECKSUM] = -row[_CHECKSUM]
+            row[_EARLY] = sources[index] in early.sources
         names = [source.name for source in sources]
-        plan, any_order = _digest(signature), _digest(repr(sorted(names)))
-        header = np.zeros(7 + len(self._ranks), np.int64)
-        header[:7] = plan, -plan, has_overflow, any_order, -any_order, wants_check, has_loaded
-        header[7 + own] = 1 + _digest(repr(names))
-        header, self._table = self._cast(options, sources, gradients, [header, table])
+        plan, any_order = digest(signature), digest(repr(sorted(names)))
+        flags = has_overflow, wants_check, has_loaded, early.rollbacks, early.absences
+        header = np.array([plan, -plan, any_order, -any_order, *flags], np.int64)
+        of_ranks = np.zeros((2, len(self._ranks)), np.int64)
+        of_ranks[:, own] = 1 + digest(repr(names)), early.opening
+        arrays = [header, of_ranks, table]
+        header, (orders, openings), self._table = self._cast(options, sources, gradients, arrays)
         self.has_same_plan = bool(header[0] + header[1] == 0)
-        self.has_overflow = bool(header[2])
-        self.wants_check, self.has_loaded = bool(header[5]), bool(header[6])
-        self.has_all_ranks = bool(header[7:].all())  # The others wait in hvd.join().
-        if header[3] + header[4] == 0:
-            self._check_order(header[7:].tolist())
+        self.has_overflow, self.wants_check, self.has_loaded = map(bool, header[4:7])
+        self.rollbacks, self.absences = map(int, header[7:])
+        self.has_all_ranks = bool(orders.all())  # The others wait in hvd.join().
+        self.openings: set[int] = set(openings.tolist())
+        self.early: set[int] = set(np.flatnonzero(self._table[:, _EARLY]).tolist())
+        if header[2] + header[3] == 0:
+            self._check_order(orders.tolist())
         self._check_kinds(sources)
 
     @staticmethod
@@ -108,7 +115,7 @@ class Vote:
         elements = sum(math.prod(size or 0 for size in shape) for shape in shapes)
         remark = (
             f"{len(shapes)} gradients with {elements} elements (hash of shapes and dtypes "
-            f"{_digest(repr(layout)):x}, of options {_digest(repr(chosen)):x})"
+            f"{digest(repr(layout)):x}, of options {digest(repr(chosen)):x})"
         )
         try:
             return calls.allreduce(arrays, Max, options.process_set, remark=remark)

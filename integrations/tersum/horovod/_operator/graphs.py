@@ -40,6 +40,7 @@ class _Record:
     forks: dict[tuple[str, Key], int] = dataclasses.field(default_factory=dict)  # by name scope
     callees: list[tuple[Any, Any]] = dataclasses.field(default_factory=list)  # number and graph
     looked_at: int | None = None  # how many nodes are known, once some node may hold calls
+    lasts: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
     # The rest is only for whole functions, and not for their branches and loops.
     firsts: dict[Key, Any] = dataclasses.field(default_factory=dict)
     offers: dict[Key, tuple[Any, int]] = dataclasses.field(default_factory=dict)
@@ -47,6 +48,7 @@ class _Record:
         default_factory=collections.Counter
     )
     kept: list[Any] = dataclasses.field(default_factory=list)
+    noted: set[Hashable] = dataclasses.field(default_factory=set)
 
 
 def _record(graph: Any) -> _Record:
@@ -221,12 +223,38 @@ def run_independently(node: Any) -> None:
         manager.run_independently(node)
 
 
-def keep(value: Any) -> None:
-    """Keeps `value` alive as long as anything can run what is being traced."""
+def _outermost() -> _Record:
     graph = tf.compat.v1.get_default_graph()
     while getattr(graph, "outer_graph", None) is not None:
         graph = graph.outer_graph
-    _record(graph).kept.append(value)
+    return _record(graph)
+
+
+def keep(value: Any) -> None:
+    """Keeps `value` alive as long as anything can run what is being traced."""
+    _outermost().kept.append(value)
+
+
+def noted() -> set[Hashable]:
+    """Returns a set that all parts of what is being traced share."""
+    return _outermost().noted
+
+
+def lasts() -> dict[Hashable, Any]:
+    """Returns a place for nodes that later ones may wait for. A session's graph keeps none.
+
+    A tf.function runs all its stateful nodes, but a session only those that are asked for.
+    """
+    graph = tf.compat.v1.get_default_graph()
+    return _record(graph).lasts if getattr(graph, "experimental_acd_manager", None) else {}
+
+
+eager_mode = tf.__internal__.eager_context.eager_mode
+
+
+def tensor_of(array: Any) -> Any:
+    """Returns an eager tensor that takes an array's memory over, if that is aligned."""
+    return tf.__internal__.EagerTensor(array, None)
 
 
 def stand_ins(specs: list[Any]) -> list[Any]:

@@ -111,15 +111,14 @@ TERSUM_FOR_PYTHON void* tersum_tf_next(int* function) {
 }
 
 /// Returns an input of a run, or null. Free it with tersum_tf_free(). `facts` has room for 256
-/// numbers, and gets the address of the elements, their bytes, the dimensions and the shape.
+/// numbers, and gets the address of the elements, the dimensions and the shape.
 TERSUM_FOR_PYTHON Tensor* tersum_tf_input(void* run, int index, std::size_t* facts) try {
   Owned<Tensor> tensor = static_cast<HostRun*>(run)->run.input(kFirstInput + index);
   const Shape shape = shape_of(tensor.get());
   if (shape.size() > 250) return nullptr;
   facts[0] = reinterpret_cast<std::size_t>(tf.TensorData(tensor.get()));
-  facts[1] = tf.TensorByteSize(tensor.get());
-  facts[2] = shape.size();
-  std::ranges::copy(shape, facts + 3);
+  facts[1] = shape.size();
+  std::ranges::copy(shape, facts + 2);
   return tensor.release();
 } catch (const std::exception&) {
   return nullptr;
@@ -129,14 +128,20 @@ TERSUM_FOR_PYTHON void tersum_tf_free(Tensor* tensor) {
   tf.DeleteTensor(tensor);
 }
 
-/// Copies `data` into an output. Returns false if there is no memory for it.
-TERSUM_FOR_PYTHON bool tersum_tf_set_output(void* run, int index, const void* data, int dtype,
-                                            const std::size_t* shape, std::size_t dimensions) try {
-  const Owned<Tensor> tensor = copy_of(data, dtype, {shape, shape + dimensions});
-  static_cast<HostRun*>(run)->run.set_output(index, tensor.get());
-  return true;
+/// Returns a tensor with a copy of `data`, or null if there is no memory for it. `address` gets that
+/// of its elements. Free it with tersum_tf_free().
+TERSUM_FOR_PYTHON Tensor* tersum_tf_copy(const void* data, int dtype, const std::size_t* shape,
+                                         std::size_t dimensions, void** address) try {
+  Owned<Tensor> tensor = copy_of(data, dtype, {shape, shape + dimensions});
+  *address = tf.TensorData(tensor.get());
+  return tensor.release();
 } catch (const std::exception&) {
-  return false;
+  return nullptr;
+}
+
+/// The output shares the memory of `tensor`.
+TERSUM_FOR_PYTHON void tersum_tf_set_output(void* run, int index, const Tensor* tensor) {
+  static_cast<HostRun*>(run)->run.set_output(index, tensor);
 }
 
 /// Ends a run. It fails with TensorFlow's error `code` and `message`, unless `code` is 0.

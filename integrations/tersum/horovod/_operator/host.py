@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import itertools
+import math
 import queue
 import threading
 import weakref
@@ -23,23 +24,54 @@ from .native import functions, operations
 HostFunction = Callable[..., Sequence[Array]]
 
 
-class _Input:
-    """Holds an input of a run, as long as any array shows its memory."""
+class _Tensor:
+    """Holds a tensor of TensorFlow's C interface, as long as any array shows its memory."""
 
-    def __init__(self, run: int, index: int) -> None:
-        facts = (ctypes.c_size_t * 256)()
-        tensor = functions.tersum_tf_input(run, index, facts)
-        if not tensor:
-            raise ValueError(f"input {index} has no value")
-        weakref.finalize(self, functions.tersum_tf_free, tensor).atexit = False  # type: ignore[misc, unused-ignore]
-        self._shape, self._bytes = facts[3 : 3 + facts[2]], facts[1]
-        data = facts[0], True  # It is read-only.
+    def __init__(
+        self, handle: int, data: tuple[int, bool], shape: Sequence[int], dtype: Any
+    ) -> None:
+        """`data` is the address of the elements, and whether they are read-only."""
+        weakref.finalize(self, functions.tersum_tf_free, handle).atexit = False  # type: ignore[misc, unused-ignore]
+        self.handle, self._shape, self._dtype = handle, tuple(shape), np.dtype(dtype)
+        self._bytes = math.prod(shape) * self._dtype.itemsize
         self.__array_interface__ = dict(shape=(self._bytes,), typestr="|u1", data=data, version=3)
 
-    def array(self, dtype: Any) -> Array:
+    def array(self) -> Array:
         if not self._bytes:
-            return np.empty(self._shape, dtype)
-        return np.asarray(self).view(dtype).reshape(self._shape)
+            return np.empty(self._shape, self._dtype)
+        return np.asarray(self).view(self._dtype).reshape(self._shape)
+
+    @staticmethod
+    def behind(array: Array) -> _Tensor | None:
+        """Returns the tensor that a contiguous array shows just as it is, if there is one."""
+        base: Any = array
+        while isinstance(base, np.ndarray):
+            base = base.base
+        if isinstance(base, _Tensor) and (base._shape, base._dtype) == (array.shape, array.dtype):
+            return base
+        return None
+
+
+def _input(run: int, index: int, dtype: Any) -> Array:
+    facts = (ctypes.c_size_t * 256)()
+    handle = functions.tersum_tf_input(run, index, facts)
+    if not handle:
+        raise ValueError(f"input {index} has no value")
+    return _Tensor(handle, (facts[0], True), facts[2 : 2 + facts[1]], dtype.as_numpy_dtype).array()
+
+
+def _copied(array: Array) -> _Tensor:
+    address, shape = ctypes.c_size_t(), (ctypes.c_size_t * array.ndim)(*array.shape)
+    described = tf.as_dtype(array.dtype).as_datatype_enum, shape, array.ndim
+    handle = functions.tersum_tf_copy(array.ctypes.data, *described, ctypes.byref(address))
+    if not handle:
+        raise MemoryError(f"TensorFlow has no host memory for {array.nbytes} bytes")
+    return _Tensor(handle, (address.value, False), array.shape, array.dtype)
+
+
+def copy_of(array: Any) -> Array:
+    """Returns a copy in TensorFlow's memory, which can become an output without another copy."""
+    return _copied(np.asarray(array, order="C")).array()
 
 
 def error_of(error: BaseException) -> Any:
@@ -63,7 +95,7 @@ class _Node:
     def run(self, run: int) -> None:
         """Calls the function for one run of the node, and ends that run."""
         try:
-            arrays = [_Input(run, i).array(t.as_numpy_dtype) for i, t in enumerate(self._inputs)]
+            arrays = [_input(run, index, dtype) for index, dtype in enumerate(self._inputs)]
             results = self._function(*arrays)
             for index, dtype in enumerate(self._outputs):
                 _set_output(run, index, results[index], dtype)
@@ -75,9 +107,8 @@ class _Node:
 
 def _set_output(run: int, index: int, result: Array, dtype: Any) -> None:
     array = np.asarray(result, dtype.as_numpy_dtype, order="C")
-    described = dtype.as_datatype_enum, (ctypes.c_size_t * array.ndim)(*array.shape), array.ndim
-    if not functions.tersum_tf_set_output(run, index, array.ctypes.data, *described):
-        raise MemoryError(f"TensorFlow has no host memory for {array.nbytes} bytes")
+    tensor = _Tensor.behind(array) or _copied(array)
+    functions.tersum_tf_set_output(run, index, tensor.handle)
 
 
 def _fail(run: int, error: BaseException) -> None:

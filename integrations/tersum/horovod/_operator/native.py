@@ -21,7 +21,8 @@ _SIGNATURES: dict[str, list[Any]] = {  # the result, and the arguments
     "next": [c_void_p, c_void_p],
     "input": [c_void_p, c_void_p, c_int, c_void_p],
     "free": [None, c_void_p],
-    "set_output": [ctypes.c_bool, c_void_p, c_int, c_void_p, c_int, c_void_p, c_size_t],
+    "copy": [c_void_p, c_void_p, c_int, c_void_p, c_size_t, c_void_p],
+    "set_output": [None, c_void_p, c_int, c_void_p],
     "end": [None, c_void_p, c_int, c_char_p],
 }
 _OPERATIONS = {code: kind.replace("_", "") for kind, code in _library.NAMED_KINDS.items()}
