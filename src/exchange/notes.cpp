@@ -71,28 +71,29 @@ void log_summary(const ExchangePlan& plan, const Logger& log) {
   log_once(log, level, line, line);
 }
 
-/// A model's biases are vectors, too, so it warns only if vectors have most of the bytes.
+/// A model's biases are vectors, too, so it warns only if most of the bytes stay uncompressed.
 void warn_of_missing_shapes(const ExchangePlan& plan, const Users& users, const Logger& log) {
   const Compressor& method = *plan.gradients[users.front()].method;
   if (!low_rank_of(method)) return;
   std::size_t bytes = 0;
-  std::size_t vector_bytes = 0;
+  std::size_t plain_bytes = 0;
   const PlannedGradient* largest = nullptr;
   for (const std::size_t index : users) {
     const PlannedGradient& gradient = plan.gradients[index];
     bytes += gradient.bytes();
-    if (gradient.shape.size() > 1) continue;
-    vector_bytes += gradient.bytes();
+    if (effective_spec(gradient) != "none") continue;
+    plain_bytes += gradient.bytes();
     if (largest == nullptr || gradient.bytes() > largest->bytes()) largest = &gradient;
   }
-  if (largest == nullptr || vector_bytes <= bytes / 2) return;
+  if (largest == nullptr || plain_bytes <= bytes / 2) return;
   const std::string name(method.traits().name);
   log_once(log, LogLevel::Warn, "shapes for " + name,
-           name + " compresses only matrices, but " + (vector_bytes == bytes ? "all" : "most") +
+           name + " compresses only matrices that are larger than their factors, but " +
+               (plain_bytes == bytes ? "all" : "most") +
                " of its bytes are in gradients without such a shape, as " + largest->key +
                ", and are sent uncompressed. Give the gradients their shapes (Gradient::shape in "
-               "C++). If they are flat, as a sharded model's are, use a compressor that needs no "
-               "shapes, such as preset:lean");
+               "C++). If they are thin, or flat as a sharded model's are, use a compressor that "
+               "needs no shapes, such as preset:lean");
 }
 
 void warn_of_missing_feedback(const Compressor& method, const Logger& log) {

@@ -20,7 +20,8 @@ def convolving(kind, spec):
     keras.utils.set_random_seed(0)
     layers = [keras.Input((2, 2, 64)), KERNELS[kind](), keras.layers.GlobalAveragePooling2D()]
     model, compression = keras.Sequential(layers), hvd.Compression.spec(spec)
-    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(1), compression=compression), "mse")
+    optimizer = keras.optimizers.SGD(0.5)
+    model.compile(hvd.DistributedOptimizer(optimizer, compression=compression), "mse")
     return model
 
 

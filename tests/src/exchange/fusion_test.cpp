@@ -114,6 +114,13 @@ TEST(ExchangeNotes, WarnOnceOfALowRankMethodWithoutShapes) {
               is_one_line_with("acpsgd compresses only matrices"));
 }
 
+TEST(ExchangeNotes, WarnOfMatricesThatAreTooThinForALowRankMethod) {
+  Model model{gradient("kernel", 9 * 4096), gradient("bias", 64)};
+  model[0].shape = {3, 3, 64, 64};
+  EXPECT_THAT(log_of(model, with_compressor("atomo")),
+              is_one_line_with("atomo compresses only matrices that are larger"));
+}
+
 TEST(ExchangeNotes, ThePlanNamesNoCompressorThatDoesNothing) {
   const World world = make_world(1);
   const auto named = [&](const std::string& spec, const std::vector<std::size_t>& shape) {
