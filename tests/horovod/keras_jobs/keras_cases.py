@@ -60,6 +60,7 @@ def test_the_last_layer_leaves_before_the_first_has_its_gradient(scales):
         def call(self, x):
             return gate(x, sent.wait)
 
+    keras.utils.set_random_seed(0)
     # Only the last kernel is compressed, so it has a bucket of its own.
     layers = keras.layers.Dense(8), Gate(), keras.layers.Dense(512, use_bias=False)
     model, (x, y) = keras.Sequential([keras.Input((3,)), *layers]), data(RANK)

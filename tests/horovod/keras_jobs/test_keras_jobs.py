@@ -138,6 +138,29 @@ def test_a_rank_that_leaves_fails_all_pending_calls(how):
     assert status == 1 and re.search(r"the step has failed: .*rank 1", output), output
 
 
+LEAVING_EARLY = """
+import os, tensorflow as tf
+from overlap_cases import RANK, SentBytes, gradients_of, layers, tape_of
+kernels, sent, steps = layers(), SentBytes(tape_of()), []
+def between():
+    sent.wait()
+    if RANK == 1 and steps:
+        LEAVE
+step = tf.function(lambda: gradients_of(kernels, between))
+steps.append(step())
+try:
+    sent.watching(step)
+except tf.errors.OpError as error:
+    raise SystemExit(0 if RANK else "the step has failed: " + " ".join(str(error).split()))
+"""
+
+
+@pytest.mark.parametrize("how", ["os._exit(0)", "raise ValueError"], ids=["dies", "raises"])
+def test_a_rank_that_leaves_after_its_first_bucket_fails_the_step(how):
+    status, output = run_job("-c", LEAVING_EARLY.replace("LEAVE", how), TF_NUM_INTEROP_THREADS="1")
+    assert status == 1 and re.search(r"the step has failed: .*rank 1", output), output
+
+
 def test_the_example_learns_with_a_seventh_of_the_bytes(tmp_path):
     example = shutil.copy(HERE.parents[2] / "examples/horovod/keras_mnist.py", tmp_path)
     status, output = run_job(example, TERSUM_COMPRESSOR="preset:lean")

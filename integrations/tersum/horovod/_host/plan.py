@@ -13,9 +13,13 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
 from tersum._exchange.layouts import planned_shape
+from tersum._exchange.velocities import Velocities
+from tersum._library import DTYPES
 from tersum._work import Work
 
 from .. import _job, _timeline
@@ -28,8 +32,9 @@ from .checkpoints import Saved
 from .early import EarlyStart
 from .options import Options
 from .replicas import Replicas
-from .sources import Dense, Source, is_finite, memory_of
+from .sources import Dense, Source, memory_of
 
+_DTYPE_NAMES = {code: name for name, code in DTYPES.items()}
 _plans: weakref.WeakSet[Plan] = weakref.WeakSet()
 
 
@@ -48,8 +53,7 @@ class Plan:
         self._places: dict[str, int] = {}  # the exchange's index of each name
         self._works: list[Work] = []  # of the present step
         self._scale = 1.0  # the loss scale that the residuals have
-        self._momenta: dict[str, float] = {}  # those that compressors apply, and that we undo
-        self._velocities: dict[str, Array] = {}  # the last results of these compressors
+        self._velocities = Velocities([], {})  # of compressors that apply the optimizer's momentum
         self.other_counts: collections.Counter[str] = collections.Counter()
         self.replicas = Replicas()
         self.early = EarlyStart(self, options.process_set)
@@ -71,7 +75,7 @@ class Plan:
         self._exchange.close()
         self._names.clear()
         self._reserved.clear()
-        self.identity, self._velocities, self._works = "", {}, []
+        self.identity, self._velocities, self._works = "", Velocities([], {}), []
 
     @contextlib.contextmanager
     def closed_on_failure(self) -> Iterator[None]:
@@ -131,8 +135,15 @@ class Plan:
         if planned != present:
             self._replan(planned)
 
-    def _replan(self, planned: Sequence[kept.Planned], states: Sequence[Any] = ()) -> None:
-        """Makes a new exchange, with these states or the present residuals. This is collective."""
+    def _replan(
+        self,
+        planned: Sequence[kept.Planned],
+        states: Sequence[Any] = (),
+        velocities: Mapping[str, Array] | None = None,
+    ) -> None:
+        """Makes a new exchange, with this state or the present one. This is collective."""
+        velocities = self._read_velocities() if velocities is None else velocities
+        self._velocities = Velocities([], {})
         options = self._options
         communicator = _job.process_set(options.process_set).communicator
         chosen = kept.Options(
@@ -154,7 +165,9 @@ class Plan:
                 self._exchange.load(states)
             else:
                 self._exchange.restore()
-            self._find_momenta()
+            self._velocities = Velocities(self._exchange.gradients, self._momenta_to_undo())
+            for name in self._velocities.planned.keys() & velocities.keys():
+                self._velocities.set(name, memory_of(velocities[name])[0])
             self._failure = ""
 
     @property
@@ -172,7 +185,7 @@ class Plan:
             if missing:
                 message = f"the checkpoint lacks the other ranks' residuals: {missing}"
                 warnings.warn(message, stacklevel=2)
-            velocities = {name: velocity.copy() for name, velocity in self._velocities.items()}
+            velocities = self._read_velocities()
             names = {**self._reserved, **self._names}
             return Saved(self._exchange.gradients, states, self._scale, velocities, names)
 
@@ -197,9 +210,8 @@ class Plan:
             common, members.ranks[holder], process_set=process_set
         )
         self._leave_behind(staying)
-        self._scale, self._velocities = scale, velocities
-        on_device = any(source.on_device for source in sources)
-        self._replan([one._replace(on_device=on_device) for one in planned], states)
+        self._scale, on_device = scale, any(source.on_device for source in sources)
+        self._replan([one._replace(on_device=on_device) for one in planned], states, velocities)
         if holder == process_set.rank():
             for source in restored:
                 self._reserved[source], source.plan = saved.names[source], weakref.ref(self)
@@ -229,8 +241,16 @@ class Plan:
                 del counters["steps"]
                 self.other_counts.update(counters)
 
-    def _find_momenta(self) -> None:
-        """Notes where a compressor applies the optimizer's momentum, which must not count twice."""
+    def _read_velocities(self) -> dict[str, Array]:
+        """Returns copies of the velocities, in host memory."""
+        velocities = {}
+        for name, one in self._velocities.planned.items():
+            velocities[name] = np.empty(one.shape, _DTYPE_NAMES[one.dtype])
+            self._velocities.get(name, memory_of(velocities[name])[0])
+        return velocities
+
+    def _momenta_to_undo(self) -> dict[str, float]:
+        """Returns where a compressor applies the optimizer's momentum, lest it count twice."""
         applied = {name: value for name, value in self._exchange.momenta().items() if value}
         own = self._options.momentum
         for momentum in set(applied.values()):
@@ -240,8 +260,7 @@ class Plan:
                     "DistributedOptimizer of SGD with that momentum or none, and without "
                     "nesterov, or use another compressor"
                 )
-        self._momenta = applied if own else {}
-        self._velocities = {k: v for k, v in self._velocities.items() if k in self._momenta}
+        return applied if own else {}
 
     def submit(self, source: Source, gradient: Dense, scale: float) -> None:
         """Starts to reduce the gradient of a variable that the plan holds, in place.
@@ -251,8 +270,7 @@ class Plan:
         plan = next(plan for plan in (*self._earlier, self) if source in plan._names)
         if scale != plan._scale and 0 < scale < math.inf:
             plan._exchange.scale_residuals(scale / plan._scale)
-            for velocity in plan._velocities.values():
-                velocity *= scale / plan._scale
+            plan._velocities.scale(scale / plan._scale)
             plan._scale = scale
         name, (memory, stream) = plan._names[source], memory_of(gradient)
         plan._works.append(plan._exchange.submit({plan._places[name]: memory}, stream))
@@ -271,12 +289,14 @@ class Plan:
             for work in plan._works:
                 work.wait()
             plan._works = []
-            if has_overflow or (plan._momenta and not all(map(is_finite, results.values()))):
+            if has_overflow:
                 plan._exchange.rollback()
                 continue
             plan._exchange.commit()
-            for source, result in results.items() if plan._momenta else ():
-                plan._undo_momentum(plan._names.get(source, ""), result)
+            for source, result in results.items() if plan._velocities.planned else ():
+                if source in plan._names:
+                    plan._velocities.subtract(plan._names[source], *memory_of(result))
+            plan._velocities.commit()
 
     def roll_back(self) -> None:
         """Discards the present step of each exchange. All ranks must do so equally often."""
@@ -284,13 +304,6 @@ class Plan:
             if plan._exchange.gradients:
                 plan._exchange.rollback()
             plan._works = []
-
-    def _undo_momentum(self, name: str, result: Any) -> None:
-        """Turns a compressor's velocity m v + g into g, from which SGD computes it again."""
-        if name in self._momenta:
-            last, self._velocities[name] = self._velocities.get(name), result.copy()
-            if last is not None:
-                result -= (self._momenta[name] * last).astype(result.dtype)
 
 
 _of_tapes: dict[tuple[object, ...], Plan] = {}
