@@ -73,6 +73,22 @@ def test_gradients_that_the_program_computes_are_averaged():
         assert session.run(variable) == -0.5
 
 
+@pytest.mark.parametrize("place", ["inside", "outside"])
+def test_tiny_gradients_travel_in_fp16_with_the_loss_scale(place):
+    def scaler(optimizer):
+        return tf.mixed_precision.MixedPrecisionLossScaleOptimizer(optimizer, "dynamic")
+
+    variable, plain = tf.Variable(tf.zeros(4)), tf.train.GradientDescentOptimizer(1e8)
+    optimizer = scaler(plain) if place == "inside" else plain
+    optimizer = hvd.DistributedOptimizer(optimizer, compression=hvd.Compression.fp16)
+    optimizer = optimizer if place == "inside" else scaler(optimizer)
+    step = optimizer.minimize(tf.reduce_sum(variable * (RANK + 1) * 1e-8), var_list=[variable])
+    with tf.Session(config=CONFIG) as session:
+        session.run(tf.global_variables_initializer())
+        session.run(step)
+        np.testing.assert_allclose(session.run(variable), -1.5, rtol=2e-3)
+
+
 def test_two_optimizers_run_together_or_apart():
     variables, gradients = [tf.Variable(0.0), tf.Variable(0.0)], []
     for index, variable in enumerate(variables):

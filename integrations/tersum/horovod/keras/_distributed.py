@@ -18,7 +18,7 @@ from .._host.options import Options
 from .._host.reducer import Reducer
 from .._host.sources import source_of
 from ._backend import bridge_of, package_of
-from ._reducing import Reducing, reduce_pass
+from ._reducing import Reducing, reduce_pass, scaled
 
 _reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
 _inside = threading.local()
@@ -200,9 +200,9 @@ class _OfKeras2(Distributed):
         """A LossScaleOptimizer has removed its scale, without which fp16 would round to zero."""
         if not hasattr(self, "get_scaled_loss"):
             return _reduce(self, variables, gradients, 1.0, applies)
-        scale, tf = self.loss_scale, self._horovod_bridge().tf
-        is_due, reduced = _reduce(self, variables, _times(tf, gradients, scale), scale, applies)
-        return is_due, _times(tf, reduced, 1 / scale)
+        scale = self.loss_scale
+        is_due, reduced = _reduce(self, variables, scaled(gradients, scale), scale, applies)
+        return is_due, scaled(reduced, 1 / scale)
 
     def _horovod_instead_of_step(self: Any) -> Callable[[], Any]:
         iterations = self.iterations  # In Horovod it counts backward passes.
@@ -243,17 +243,6 @@ def _get_gradients(self: Any, loss: Any, params: Any) -> Any:
     if not is_outermost or self._horovod_options.passes > 1:
         return gradients
     return self._horovod_reduce(list(params), list(gradients), False)[1]
-
-
-def _times(tf: Any, gradients: Sequence[Any], factor: Any) -> list[Any]:
-    def product(gradient: Any) -> Any:
-        if isinstance(gradient, tf.IndexedSlices):
-            values = product(gradient.values)
-            return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
-        tensor = tf.convert_to_tensor(gradient)
-        return tensor * tf.cast(factor, tensor.dtype)
-
-    return [None if gradient is None else product(gradient) for gradient in gradients]
 
 
 class _Variables(list[Any]):

@@ -71,6 +71,20 @@ def reduce_pass(
     return current.is_due, reduced
 
 
+def scaled(gradients: Sequence[Any], factor: Any) -> list[Any]:
+    """Returns gradients of TensorFlow, multiplied by `factor`."""
+    tf = importlib.import_module("tensorflow")
+
+    def product(gradient: Any) -> Any:
+        if isinstance(gradient, tf.IndexedSlices):
+            values = product(gradient.values)
+            return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)
+        tensor = tf.convert_to_tensor(gradient)
+        return tensor * tf.cast(factor, tensor.dtype)
+
+    return [None if gradient is None else product(gradient) for gradient in gradients]
+
+
 class Reducing:
     """A base class of distributed optimizers and tapes."""
 

@@ -14,8 +14,10 @@ from .._host.reducer import Reducer
 from .._host.sources import Source, source_of
 from .._objects import broadcast_object
 from ..common.process_sets import global_process_set
-from ..keras._reducing import WithReducer, reduce_pass
+from ..keras._reducing import WithReducer, reduce_pass, scaled
 from .mpi_ops import broadcast_global_variables
+
+_Scaler = tf.compat.v1.mixed_precision.MixedPrecisionLossScaleOptimizer
 
 
 def broadcast_object_fn(
@@ -71,9 +73,13 @@ class DistributedOptimizer(WithReducer, tf.compat.v1.train.Optimizer):
 
     def _reduce(self, pairs: Sequence[Any], applies: bool) -> tuple[Any, list[Any]]:
         gradients, variables = [pair[0] for pair in pairs], [pair[1] for pair in pairs]
-        is_due, reduced = reduce_pass(
-            self._reducer, self._allreduce, variables, gradients, 1.0, applies
-        )
+        reduce = functools.partial(reduce_pass, self._reducer, self._allreduce, variables)
+        if isinstance(self._optimizer, _Scaler):
+            scale = self._optimizer._loss_scale()  # Without it fp16 would round to zero.
+            is_due, reduced = reduce(scaled(gradients, scale), scale, applies)
+            reduced = scaled(reduced, 1 / scale)
+        else:
+            is_due, reduced = reduce(gradients, 1.0, applies)
         return is_due, list(zip(reduced, variables))
 
     @without_autograph
