@@ -19,7 +19,7 @@ from .._library import InvalidArgument
 
 OLDEST = (0, 10)
 # The handlers of jaxlib that lend XLA's buffers, by platform.
-HANDLERS = {"cpu": "xla_buffer_python_cpu_callback"}
+HANDLERS = {"cpu": "xla_buffer_python_cpu_callback", "cuda": "xla_buffer_python_gpu_callback"}
 
 try:
     import jax
