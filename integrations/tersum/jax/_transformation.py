@@ -87,9 +87,9 @@ def average_gradients(
 ) -> optax.GradientTransformation:
     """Returns an optax transformation that replaces gradients by their average over all ranks.
 
-    Put it after clipping and before everything else in the chain. Create one for each optimizer
-    state, outside `jit`, because it owns the residuals of error feedback. Under `jit`, each
-    gradient leaves as soon as it exists.
+    Put it first in the chain, or after clipping if the compressor has error feedback. Under `jit`,
+    each gradient leaves as soon as it exists. Create one for each optimizer state, outside `jit`,
+    because it owns the residuals of error feedback.
 
     compressor: a spec like "preset:lean". With None, TERSUM_COMPRESSOR applies, and without that
         nothing is compressed.
@@ -104,7 +104,7 @@ def average_gradients(
     Example:
 
         average = tersum.jax.average_gradients("preset:lean")
-        optimizer = optax.chain(optax.clip_by_global_norm(1.0), average, optax.adamw(1e-3))
+        optimizer = optax.chain(average, optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
     """
     if not isinstance(compressor, (str, type(None))):
         raise InvalidArgument(
