@@ -102,7 +102,7 @@ def test_variables_stay_excluded_from_weight_decay():
     layer, template = keras.layers.Dense(1, bias_initializer="ones"), SGD(1.0, weight_decay=0.5)
     layer.build((1, 1))
     template.exclude_from_weight_decay(var_names=["bias"])
-    hvd.DistributedOptimizer(template).apply_gradients([(0 * layer.bias, layer.bias)])
+    hvd.DistributedOptimizer(template).apply_gradients([(0 * v, v) for v in layer.weights])
     assert layer.get_weights()[1] == 1
 
 
