@@ -49,7 +49,7 @@ def test_two_ranks_train_like_one_process_from_the_weights_of_rank_0():
     assert model.optimizer.statistics()["steps"] == STEPS
 
 
-@pytest.mark.skipif(BACKEND != "tensorflow", reason="its backward pass has no such gate")
+@pytest.mark.skipif(BACKEND == "torch", reason="its backward pass has no such gate")
 @pytest.mark.parametrize("scales", [False, True])
 def test_the_last_layer_leaves_before_the_first_has_its_gradient(scales):
     compression = hvd.Compression.spec("preset:lean")

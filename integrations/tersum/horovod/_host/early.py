@@ -57,7 +57,7 @@ class _Attempt:
 
     def __init__(self, plan: Any, backward: Backward, opening: int, process_set: Any) -> None:
         self.backward, self.opening = backward, opening
-        self.totals: dict[Source, Gradient] = {}  # with the step's earlier passes
+        self.totals: dict[Source, Gradient] = {}  # the sums, if the step has earlier passes
         self.sent: dict[Source, Dense] = {}  # the copies that the exchange overwrites
         self.is_agreed: bool | None = None  # None while the opening is pending
         self.is_cancelled = False
@@ -116,7 +116,7 @@ class EarlyStart:
         return self._own(backward) is not None and self._attempt.is_agreed is not False
 
     def add(self, backward: Backward, source: Source, total: Gradient, staged: Dense) -> None:
-        """Sends `staged`, which stands for `total`, as soon as all ranks are in such a pass."""
+        """Sends `staged` as soon as all ranks are in such a pass, and keeps `total`."""
         if self._attempt is not None:
             return self._attempt.add(source, total, staged)
         # A rank that has opened and then joined must not take its old opening for a later one.
@@ -131,7 +131,7 @@ class EarlyStart:
         return attempt if is_own else None
 
     def totals(self, backward: Backward | None) -> dict[Source, Gradient]:
-        """Returns the gradients that this pass has added."""
+        """Returns the totals that this pass has added."""
         own = self._own(backward)
         return own.totals if own else {}
 

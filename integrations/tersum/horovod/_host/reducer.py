@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -74,6 +75,7 @@ class Reducer:
         self.passes = 0  # the backward passes since the last step
         self.plan = plan_of_tapes(options) if is_tape else Plan(options)
         self._to_tensor = to_tensor
+        self._offering = threading.Lock()
         self._sums: dict[Source, Gradient] = {}
         self._checksums: dict[Source, int | None] = {}  # of all that is in a sum
         self._sums_may_overflow = False
@@ -108,21 +110,24 @@ class Reducer:
 
         It waits for no rank. reduce() must still get all gradients, with their present values.
         """
-        site, plan = backward.site, self.plan
-        source = site.sources[index]
-        if source not in site.eligible or not plan.lock.acquire(blocking=False):
-            return
-        try:
-            is_due = self.passes == self.options.passes - 1
-            is_kept = source in self.local or (site.applies and source.pending)
-            is_planned = plan.holds(source) and not source.loaded
-            if is_due and is_planned and not is_kept and plan.early.takes(backward):
-                total: Gradient = gradient
-                if self.options.passes > 1:
-                    total = times(added(self._sums.get(source), gradient, source), self._factor)
-                plan.early.add(backward, source, total, self._staged(source, total, stage))
-        finally:
-            plan.lock.release()
+        source = backward.site.sources[index]
+        with self._offering:  # The plan's lock is then busy only with a step's end, or a save.
+            if source in backward.site.eligible and self.plan.lock.acquire(blocking=False):
+                try:
+                    self._offer(backward, source, gradient, stage)
+                finally:
+                    self.plan.lock.release()
+
+    def _offer(self, backward: Backward, source: Source, gradient: Gradient, stage: Stage) -> None:
+        is_due = self.passes == self.options.passes - 1
+        is_kept = source in self.local or (backward.site.applies and source.pending)
+        is_planned = self.plan.holds(source) and not source.loaded
+        if is_due and is_planned and not is_kept and self.plan.early.takes(backward):
+            total = None  # The gradient itself may only be lent.
+            if self.options.passes > 1:
+                total = times(added(self._sums.get(source), gradient, source), self._factor)
+                gradient = total
+            self.plan.early.add(backward, source, total, self._staged(source, gradient, stage))
 
     def reduce(
         self,
