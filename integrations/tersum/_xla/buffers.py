@@ -96,5 +96,5 @@ class Buffer:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
         """Returns its values: a view of host memory, or a copy from a GPU."""
-        values = self.head(self.nbytes).view(self.dtype).reshape(self.shape)
+        values: NDArray[Any] = self.head(self.nbytes).view(self.dtype).reshape(self.shape)
         return values.astype(dtype or self.dtype, copy=bool(copy))
