@@ -76,7 +76,9 @@ if ! scripts/setup.sh "${packages[@]}"; then
   finish
 fi
 . scripts/common/prepare.sh
-install_python "$requirements" torch pytest &  # during the first build
+{ # during the first build
+  install_python "$requirements" torch pytest && { [[ ! ${presets[*]} =~ simgpu ]] || install_keras; }
+} &
 installer=$!
 [ "${presets[0]}" != simgpu ] || wait "$installer"  # that build needs PyTorch's headers
 

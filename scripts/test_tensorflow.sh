@@ -38,10 +38,7 @@ elif [ "${1:-}" = --releases ]; then
   set -- -k older_release "${@:2}"
 else
   install build/tensorflow --no-deps 'tf-keras==2.22.*'  # It would bring a second TensorFlow, for GPUs.
-  [ -x build/keras/bin/pip ] || "$python" -m venv build/keras || fail "cannot make build/keras"
-  packages='import sysconfig; print(sysconfig.get_path("purelib"))'
-  "$python" -c "$packages" > "$(build/keras/bin/python -c "$packages")/frameworks.pth"
-  install build/keras "$(grep '^keras=' $folder/requirements.txt)"
+  install_keras || fail "cannot install Keras into build/keras"
 fi
 
 export PYTHONPATH=$PWD/build/release/python PYTHONDONTWRITEBYTECODE='' KERAS_PYTHON=$PWD/build/keras/bin/python

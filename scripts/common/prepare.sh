@@ -48,6 +48,15 @@ install_python() {
   return 1
 }
 
+# install_keras: makes build/keras, which has the packages of build/torch and Keras, so that no other test imports Keras.
+install_keras() {
+  local packages='import sysconfig; print(sysconfig.get_path("purelib"))'
+  [ -x build/keras/bin/pip ] || "$python" -m venv build/keras || return
+  "$python" -c "$packages" > "$(build/keras/bin/python -c "$packages")/frameworks.pth"
+  build/keras/bin/pip install -q --disable-pip-version-check --no-compile \
+    "$(grep '^keras=' tests/horovod/keras_jobs/requirements.txt)"
+}
+
 # lock PRESET: waits until nobody else builds or tests it. That lasts until the next lock.
 lock() {
   mkdir -p "build/$1" && exec 9> "build/$1/lock" || return

@@ -82,7 +82,7 @@ def test_an_older_release_without_asynchronous_kernels_is_refused():
 
 @pytest.mark.parametrize("backend", ["jax", "torch"])
 def test_all_cases_without_tensorflow(backend):
-    assert_cases_pass(*OF_KERAS, backend=backend)
+    assert_cases_pass(*OF_KERAS, *["torch_cases.py"] * (backend == "torch"), backend=backend)
 
 
 def test_the_variables_choose_the_compressor_by_name():

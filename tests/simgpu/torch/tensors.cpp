@@ -1,6 +1,7 @@
 // The operators that make, resize and copy tensors.
 #include "tensors.hpp"
 
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
@@ -47,6 +48,9 @@ struct Hooks final : at::PrivateUse1HooksInterface {
     cudaPointerAttributes attributes{};
     check(cudaPointerGetAttributes(&attributes, data));
     return attributes.type == cudaMemoryTypeHost;
+  }
+  at::Generator getNewGenerator(c10::DeviceIndex) const override {  // Operators draw on the CPU.
+    return at::detail::createCPUGenerator();
   }
   void resizePrivateUse1Bytes(const c10::Storage& storage, std::size_t bytes) const override {
     resize_storage(storage, bytes);

@@ -1,6 +1,6 @@
-"""Carries tensors from a framework to the host and back, eagerly or from a compiled program.
+"""Carries gradients from a framework to the reducer and back, eagerly or from a compiled program.
 
-Each module has the same reduce(), and imports only its own framework.
+The module of each backend has the same reduce(), and imports only its own framework.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+import tersum
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
 from tersum._exchange.layouts import planned_shape
@@ -50,6 +51,7 @@ class Plan:
         self._exchange = kept.KeptExchange()
         self._names: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
         self.identity = ""  # the same on all ranks, and new whenever the plan changes
+        self.avoids_device = False  # whether gradients on a GPU must be staged in host memory
         self._places: dict[str, int] = {}  # the exchange's index of each name
         self._works: list[Work] = []  # of the present step
         self._scale = 1.0  # the loss scale that the residuals have
@@ -156,11 +158,8 @@ class Plan:
         for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
         self._places = {gradient.name: index for index, gradient in enumerate(planned)}
         with self.closed_on_failure():
-            self._exchange.replan(
-                communicator,
-                [gradient._replace(position=index) for index, gradient in enumerate(planned)],
-                muon.options_for(for_muon, chosen, communicator.rank == 0),
-            )
+            chosen = muon.options_for(for_muon, chosen, communicator.rank == 0)
+            self._make_exchange(communicator, planned, chosen)
             if states:
                 self._exchange.load(states)
             else:
@@ -169,6 +168,23 @@ class Plan:
             for name in self._velocities.planned.keys() & velocities.keys():
                 self._velocities.set(name, memory_of(velocities[name])[0])
             self._failure = ""
+
+    def _make_exchange(
+        self, communicator: Any, planned: Sequence[kept.Planned], options: kept.Options
+    ) -> None:
+        """Makes it in host memory if the build or the compressor cannot use the GPU."""
+        gradients = [
+            one._replace(position=index, on_device=one.on_device and not self.avoids_device)
+            for index, one in enumerate(planned)
+        ]
+        try:
+            self._exchange.replan(communicator, gradients, options)
+        except tersum.Error as error:
+            if error.code != "Unsupported" or not any(one.on_device for one in gradients):
+                raise
+            warnings.warn(f"gradients on GPUs go through host memory: {error}", stacklevel=2)
+            self.avoids_device = True
+            self._make_exchange(communicator, planned, options)
 
     @property
     def has_state(self) -> bool:

@@ -303,4 +303,5 @@ class Reducer:
         return results
 
     def _staged(self, source: Source, gradient: Gradient, stage: Stage) -> Dense:
+        stage = _on_host if self.plan.avoids_device else stage
         return stage(source, as_dense(times(gradient, 1 / self.options.predivide), source))

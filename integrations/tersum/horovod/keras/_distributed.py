@@ -7,6 +7,7 @@ look for things to save.
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 import types
 import weakref
@@ -42,6 +43,8 @@ def _within(phase: str) -> Iterator[bool]:
 
 def new_reducer(optimizer: Any, options: Options) -> Reducer:
     """Returns a Reducer for the backend of an optimizer."""
+    if hooks := sys.modules.get("tersum.horovod._bridges.torch_hooks"):
+        hooks.forget_guesses()
     return Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)
 
 
