@@ -39,7 +39,8 @@ class _Tensor:
     def array(self) -> Array:
         if not self._bytes:
             return np.empty(self._shape, self._dtype)
-        return np.asarray(self).view(self._dtype).reshape(self._shape)
+        elements: Array = np.asarray(self).view(self._dtype)
+        return elements.reshape(self._shape)
 
     @staticmethod
     def behind(array: Array) -> _Tensor | None:
