@@ -25,13 +25,17 @@ def _digests_of(arrays: Sequence[Any]) -> Any:
     return jax.numpy.stack([_digest_of(array) for array in arrays])
 
 
-def pass_digests_if(condition: Any, arrays: Sequence[Any], call: HostCall) -> None:
-    """Makes `call` with one array that has the digests of `arrays`, if `condition` is true."""
+def pass_digests_if(condition: Any, arrays: Sequence[Any], call: HostCall) -> Any:
+    """Makes `call` with one array that has the digests of `arrays`, if `condition` is true.
+
+    Under `jit` it returns the sum of what the call has left in that array, or 0. Otherwise None.
+    """
 
     def then() -> Any:
         return call([_digests_of(list(arrays))])[0].sum(dtype=np.int32)
 
     if isinstance(condition, jax.core.Tracer):
-        jax.lax.cond(condition, then, lambda: np.int32(0))
-    elif condition:
+        return jax.lax.cond(condition, then, lambda: np.int32(0))
+    if condition:
         then().block_until_ready()
+    return None

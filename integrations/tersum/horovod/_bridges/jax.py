@@ -47,7 +47,9 @@ def reduce(
     numbers = jnp.asarray(True), jnp.asarray(False), total
     (is_due, must_check, _), results = call([jnp.float32(scale)], numbers, given)
     arrays = [value.value if hasattr(value, "assign") else value for value in values]
-    pass_digests_if(must_check, arrays, HostCall(_NAME, _Check(reducer)))
+    zero = pass_digests_if(must_check, arrays, HostCall(_NAME, _Check(reducer)))
+    if zero is not None:  # XLA copies all weights unless their updates wait for the digests.
+        results = [result * (zero + 1).astype(result.dtype) for result in results]
     rest = iter(results)
     return is_due, [None if gradient is None else next(rest) for gradient in gradients]
 
@@ -134,6 +136,7 @@ class _Check:
     def __call__(self, _: Arrays, arrays: Arrays) -> None:
         assert self.reducer.check is not None
         self.reducer.check(arrays[0].tolist())
+        arrays[0][...] = 0
 
 
 def when(condition: Any, then: Callable[[], Any], otherwise: Callable[[], Any]) -> None:
