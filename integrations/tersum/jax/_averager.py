@@ -236,6 +236,7 @@ class Averager:
         state or stateless compressors. What load() got is returned until a step uses it.
         """
         with self._lock:
+            _job.drop_open_step()
             if self._exchange is None:
                 loaded = {name: one.copy() for name, one in (self._loaded or {}).items()}
                 return Saved(list(map(bytes, self._residuals.waiting)), loaded)
@@ -254,6 +255,7 @@ class Averager:
         it belongs to the optimizer state.
         """
         with self._lock:
+            _job.drop_open_step()
             self._exchange, self._provisional_stamp = None, None
             self._residuals.close()
             self._first_stamps.clear()

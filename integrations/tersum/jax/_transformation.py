@@ -131,7 +131,6 @@ def _averager(average: optax.GradientTransformation) -> Averager:
     if not isinstance(update, _Update):
         raise InvalidArgument("pass the result of average_gradients(), not a chain around it")
     wait_for_calls()
-    _job.drop_open_step()
     return update.averager
 
 

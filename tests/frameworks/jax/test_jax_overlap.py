@@ -123,6 +123,22 @@ def check_changed_gradients_and_overflows(x):
         assert tj.statistics(late)["steps"] == 2
 
 
+def check_odd_leaves(x):
+    """Leaves of every kind can leave early, also on a mesh of one device."""
+    average = tj.average_gradients("none")
+
+    def step(x):
+        last = x @ WEIGHTS["head"]
+        odd = [x[:0], x[0, 0], x.astype(jnp.bfloat16), x.T, x, x, x * 1j, None]
+        own = {"last": last, "odd": odd}
+        return own, average.update(own, average.init(None))[0]
+
+    for has_mesh in False, True:
+        with jax.set_mesh(jax.make_mesh((1,), ("x",))) if has_mesh else contextlib.nullcontext():
+            own, results = jax.jit(step)(x)
+            assert_same(results, tj.all_reduce(own, "average"))
+
+
 def check_failed_program(x):
     """A program fails on one rank, when its first gradients have left. Both ranks go on."""
     average, clean = (tj.average_gradients("topk:ratio=0.1+ef") for _ in "ab")
@@ -134,6 +150,7 @@ def check_failed_program(x):
 
     def gate():
         seen.wait_for_head()
+        assert tj.statistics(average)["sent_bytes"] > 100  # A look at them disturbs no step.
         if tj.rank() == 0:
             raise ArithmeticError("a bad batch")
 
@@ -167,6 +184,7 @@ def checks(me):
     x = noise(100 + me.rank, (8, WIDTH))
     check_order_of_events(x)
     check_changed_gradients_and_overflows(x)
+    check_odd_leaves(x)
     check_failed_program(x)
     check_kernels_of_convolutions(me.rank)
 
