@@ -3,11 +3,13 @@
 import os
 import sys
 import sysconfig
+import time
 from pathlib import Path
 
 import pytest
 import torch
 from horovod_support import rand, run
+from tersum.horovod.torch import join
 
 # Keras stays out of the other tests' environment, because PyTorch would use its package optree.
 KERAS = sysconfig.get_path("purelib", "venv", {"base": Path(__file__).parents[3] / "build/keras"})
@@ -76,7 +78,7 @@ def test_a_step_moves_over_pcie_at_most_twice_its_payloads(job, device):
 
 
 def eventful(rank, folder):
-    """A step is sent again, a rank lacks a gradient, and the job resumes from rank 0's file."""
+    """A step is sent again, a rank lacks a gradient, a rank joins, and rank 0 alone saves."""
     keras, hvd = load(rank.device)
     options = {"spec": "sign+ef", "momentum": 0.5, "gradient_predivide_factor": 2.0}
     model = made(keras, hvd, **options)
@@ -88,6 +90,18 @@ def eventful(rank, folder):
         if rank.rank == 1:
             gradients[2 * step - 2] = None if step == 3 else gradients[2].mul_(0.5)
         model.optimizer.apply(gradients)
+    for has_joined in True, False:  # Each time a pass that nobody applies has left early.
+        train(model, rank.rank, range(2))
+        model.zero_grad()
+        sent = model.optimizer.statistics()["sent_bytes"]
+        model(torch.ones(1, WIDTH, device=rank.device)).sum().backward()
+        while model.optimizer.statistics()["sent_bytes"] == sent:
+            time.sleep(0.01)
+        if has_joined:
+            train(model, rank.rank, range(2 * rank.rank))
+            join()
+            hvd.broadcast_variables(model.variables + model.optimizer.variables, 1)
+            train(model, rank.rank, [0])
     if rank.rank == 0:
         model.save(folder / "model.keras")
     hvd.allgather_object(None)
@@ -98,6 +112,7 @@ def eventful(rank, folder):
     return weights_of(model)
 
 
+@pytest.mark.on_gpus_in_ci(only=["aa"])
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
 def test_changes_and_a_resume_give_the_weights_of_the_cpu(job, device, hosts, tmp_path):
     if device == "cpu":

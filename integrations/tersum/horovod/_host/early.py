@@ -107,12 +107,14 @@ class EarlyStart:
         self._attempt: _Attempt | None = None
         self._missed: Backward | None = None
         self._rollbacks = 0  # A rank that has fewer than another catches up after the next vote.
+        self._due = 0  # the rollbacks that it will have had when no rank is in hvd.join()
         self._absences = 0  # the votes that a rank has missed in hvd.join()
 
     def takes(self, backward: Backward) -> bool:
         """Returns whether gradients of this pass may be added."""
         if self._attempt is None:
-            return backward.site.misses < _MOST_MISSES and backward != self._missed
+            is_free = self._due <= self._rollbacks
+            return is_free and backward.site.misses < _MOST_MISSES and backward != self._missed
         return self._own(backward) is not None and self._attempt.is_agreed is not False
 
     def add(self, backward: Backward, source: Source, total: Gradient, staged: Dense) -> None:
@@ -139,9 +141,9 @@ class EarlyStart:
         """Returns what the vote of this pass must tell the other ranks."""
         attempt = self._attempt
         if attempt is None:
-            return Early(set(), 0, self._rollbacks, self._absences)
+            return Early(set(), 0, max(self._rollbacks, self._due), self._absences)
         is_agreed, is_own = attempt.is_agreed, self._own(backward) is not None
-        may_send = is_agreed is not False and not attempt.is_cancelled
+        may_send = is_agreed is not False
         return Early(
             set(attempt.totals) if may_send and is_own else set(),
             attempt.opening if is_agreed is None else 0,
@@ -170,8 +172,9 @@ class EarlyStart:
         if not fits:
             rollbacks += bool(vote.early if vote.has_all_ranks else sent)
         if self._rollbacks < rollbacks:
-            self._roll_back_to(rollbacks)
-            sent = {}
+            self._due, sent = rollbacks, {}
+            if vote.has_all_ranks or not self._plan.is_on_device:  # There it is collective.
+                self._roll_back_to(rollbacks)
         if attempt is not None and attempt.sent:
             site, self._missed = attempt.backward.site, None if sent else attempt.backward
             site.misses = 0 if sent else site.misses + 1
@@ -183,11 +186,9 @@ class EarlyStart:
             self._plan.roll_back()
 
     def cancel(self) -> None:
-        """Takes back what has left early, as after a backward pass that has failed."""
-        attempt = self._attempt
-        if attempt is not None and not attempt.is_cancelled:
-            attempt.cancel()
-            self._roll_back_to(self._rollbacks + bool(attempt.sent))
+        """Sends no more of the present pass. All ranks take it back after the next vote."""
+        if self._attempt is not None:
+            self._attempt.cancel()
 
     def forget(self) -> None:
         """Stops to use exchanges that are about to be freed."""

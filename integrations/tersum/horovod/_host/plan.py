@@ -187,6 +187,12 @@ class Plan:
             self._make_exchange(communicator, planned, options)
 
     @property
+    def is_on_device(self) -> bool:
+        """Whether one of its exchanges has gradients on a GPU."""
+        plans = *self._earlier, self
+        return any(one.on_device for plan in plans for one in plan._exchange.gradients)
+
+    @property
     def has_state(self) -> bool:
         """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
         return self._exchange.is_stateful or bool(self._failure)
@@ -197,7 +203,11 @@ class Plan:
             if not self._exchange.is_stateful:
                 return Saved([], [], 1.0, {}, {}, self._failure) if self._failure else None
             self.early.cancel()
-            states, missing = self._exchange.fetch()
+            self._exchange.holds_step = True  # What has left early is no part of the state.
+            try:
+                states, missing = self._exchange.fetch()
+            finally:
+                self._exchange.holds_step = False
             if missing:
                 message = f"the checkpoint lacks the other ranks' residuals: {missing}"
                 warnings.warn(message, stacklevel=2)

@@ -299,7 +299,8 @@ class Reducer:
                 if source not in results:
                     results[source] = self._staged(source, step.gradients[index], step.stage)
                     plan.submit(source, results[source], step.scale)
-            plan.end_step(results, vote.has_overflow)
+            if results:
+                plan.end_step(results, vote.has_overflow)
         return results
 
     def _staged(self, source: Source, gradient: Gradient, stage: Stage) -> Dense:
