@@ -28,14 +28,19 @@ def _digests_of(arrays: Sequence[Any]) -> Any:
 def pass_digests_if(condition: Any, arrays: Sequence[Any], call: HostCall) -> Any:
     """Makes `call` with one array that has the digests of `arrays`, if `condition` is true.
 
-    Under `jit` it returns the sum of what the call has left in that array, or 0. Otherwise None.
+    Under `jit` it returns a zero that exists only after that, and otherwise None. The zero is no
+    result of the call, since other devices would wait for that in vain if the call fails.
     """
 
     def then() -> Any:
-        return call([_digests_of(list(arrays))])[0].sum(dtype=np.int32)
+        return call([_digests_of(list(arrays))])[0]
+
+    def one_after_it() -> Any:
+        then()
+        return np.int32(1)
 
     if isinstance(condition, jax.core.Tracer):
-        return jax.lax.cond(condition, then, lambda: np.int32(0))
+        return jax.lax.cond(condition, one_after_it, lambda: np.int32(0)) >> 1
     if condition:
         then().block_until_ready()
     return None

@@ -75,7 +75,9 @@ class _Update:
         (stamp, must_check), results = call(first, [stamp, has_params], flat.arrays)
         if replicas:
             check = HostCall("average_gradients", Check(self.averager, leaves, tuple(replicas)))
-            pass_digests_if(must_check, list(replicas.values()), check)
+            zero = pass_digests_if(must_check, list(replicas.values()), check)
+            if zero is not None:  # XLA copies all weights unless their updates wait for the check.
+                results = [jax.numpy.where(zero == 0, result, 0) for result in results]
         return flat.tree_of(results), AverageState(stamp)
 
 

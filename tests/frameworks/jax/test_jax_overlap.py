@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import re
 import threading
 from unittest import mock
 
@@ -201,3 +202,14 @@ def test_gradients_that_exist_together_are_averaged_in_place_by_one_call(change,
     optimizer = optax.chain(change, tj.average_gradients())
     step = jax.jit(lambda w, x: optimizer.update(gradients_of(w, x), optimizer.init(w)))
     assert step.lower(WEIGHTS, noise(0)).as_text().count("xla_buffer_python_cpu_callback") == calls
+
+
+def test_the_check_of_replicas_makes_xla_copy_no_weight():
+    optimizer = optax.chain(tj.average_gradients(), optax.sgd(0.1))
+
+    def step(weights, x):
+        updates, _ = optimizer.update(gradients_of(weights, x), optimizer.init(weights), weights)
+        return optax.apply_updates(weights, updates)
+
+    text = jax.jit(step, donate_argnums=0).lower(WEIGHTS, noise(0, (8, WIDTH))).compile().as_text()
+    assert not re.search(rf"f32\[{WIDTH},{WIDTH}\]\S* copy\(%?weights", text)
