@@ -180,11 +180,7 @@ def keras_steps():
     x = jnp.asarray(noise(tj.rank(), 8 * WIDTH, WIDTH))
     alone, network = (keras_model(LAYERS, WIDTH, spec) for spec in (None, "preset:lean"))
     time_and_count("Keras, alone", lambda: alone.train_on_batch(x, x))
-    time_and_count(
-        "Keras, preset:lean",
-        lambda: network.train_on_batch(x, x),
-        lambda: network.optimizer.statistics()["sent_bytes"],
-    )
+    time_and_count("Keras, preset:lean", lambda: network.train_on_batch(x, x))
 
 
 if __name__ == "__main__":

@@ -39,10 +39,14 @@ class Step(Protocol):
 
 @dataclasses.dataclass(frozen=True)
 class StepCall:
-    """Runs a Step, eagerly or from a compiled program. Errors are as for HostCall."""
+    """Runs a Step, eagerly or from a compiled program. Errors are as for HostCall.
+
+    takes_gpu_memory: if False, a GPU's gradients are copied to the host when the last one exists.
+    """
 
     name: str
     step: Step
+    takes_gpu_memory: bool = True
 
     def __call__(
         self, first: Sequence[Any], numbers: Sequence[Any], gradients: Sequence[Any]
@@ -51,7 +55,7 @@ class StepCall:
 
         `first` and `numbers` are small arrays. No gradient is offered before `first` exist.
         """
-        lowering = _Lowering(self.name, self.step, len(first), len(numbers))
+        lowering = _Lowering(self.name, self.step, self.takes_gpu_memory, len(first), len(numbers))
         results = bind([*first, *numbers, *gradients], lowering)
         return lowering.split(results)[1:]
 
@@ -62,6 +66,7 @@ class _Lowering:
 
     name: str
     step: Step
+    takes_gpu_memory: bool
     first: int
     numbers: int
     shapes = None
@@ -73,7 +78,8 @@ class _Lowering:
 
     def lower(self, emitter: Emitter, operands: Sequence[Any]) -> Sequence[Any]:
         """Emits the step, and returns its results."""
-        if not emitter.lends or not (emitter.platform == "cpu" or can_use_gpus()):
+        is_usable = emitter.platform == "cpu" or (self.takes_gpu_memory and can_use_gpus())
+        if not (emitter.lends and is_usable):
             return HostCall(self.name, self._run_on_copies).lower(emitter, operands)
         types = emitter.types
         values = self.split(operands)[2]

@@ -40,7 +40,9 @@ def reduce(
 
     values: the variables again, or the tensors that stand for them in a stateless call.
     """
-    jnp, call = jax.numpy, StepCall(_NAME, _Reduction(reducer, variables, gradients, applies))
+    jnp, reduction = jax.numpy, _Reduction(reducer, variables, gradients, applies)
+    # These callbacks are written for GPU memory too, but tests/card/with_jax.py is yet to show it.
+    call = StepCall(_NAME, reduction, takes_gpu_memory=False)
     given = [jnp.asarray(gradient) for gradient in gradients if gradient is not None]
     # It is not finite if any element is not, and faster than a test of each.
     total = sum((gradient.sum(dtype=np.float32) for gradient in given), jnp.float32(0))
@@ -136,7 +138,6 @@ class _Check:
     def __call__(self, _: Arrays, arrays: Arrays) -> None:
         assert self.reducer.check is not None
         self.reducer.check(arrays[0].tolist())
-        arrays[0][...] = 0
 
 
 def when(condition: Any, then: Callable[[], Any], otherwise: Callable[[], Any]) -> None:
