@@ -177,6 +177,14 @@ def test_gradients_that_live_in_a_buffer_of_the_programs_are_applied_as_changed(
     assert_trained_like(model, late(4, lambda g, _: g[1].mul_(3)), 0)
 
 
+def test_a_gradient_whose_memory_a_hook_has_kept_is_applied_as_changed():
+    model, kept = Gated(), []
+    model.last.kernel.value.register_hook(lambda gradient: kept.append(gradient.data))
+    for step in range(4):
+        model.step(step, lambda *_: kept.pop().mul_(3))
+    assert_trained_like(model, late(4, lambda g, _: g[1].mul_(3)), 0)
+
+
 def test_gradients_need_not_come_from_grad():
     model = Gated()
     for step in range(5):

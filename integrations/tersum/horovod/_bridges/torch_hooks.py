@@ -14,7 +14,7 @@ import torch
 from torch.utils.weak import TensorWeakRef
 
 from ..._tensors import can_be_trained, guard, on_gradient, release
-from ..._torch_private import version_of
+from ..._torch_private import has_aliases, version_of
 from .._host.early import Backward, Site
 from .._host.sources import Source
 
@@ -24,8 +24,10 @@ class _Seen:
 
     def __init__(self, gradient: torch.Tensor) -> None:
         self.tensor: Any = TensorWeakRef(gradient)
-        self.is_untouched = type(gradient) is torch.Tensor and not gradient.is_sparse
-        self.version = -1  # It also counts changes through the tensor of which this is a view.
+        is_plain = type(gradient) is torch.Tensor and not gradient.is_sparse
+        # Nor has a change through another tensor in its memory, such as one that a hook has kept.
+        self.is_untouched = is_plain and not has_aliases(gradient)
+        self.version = -1  # It also counts changes by code that bypasses the guard.
 
     def touch(self) -> None:
         self.is_untouched = False
