@@ -2,11 +2,10 @@
 
 #include <algorithm>
 #include <cstdio>
-#include <fstream>
 #include <nlohmann/json.hpp>
 #include <sstream>
 
-#include "tersum/error.hpp"
+#include "src/tools/picture.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -114,19 +113,6 @@ constexpr const char* kColours[] = {"#666666", "#56b4e9", "#0072b2", "#7a5195",
                                     "#9a9a9a", "#8fbc5a", "#d55e00", "#009e73"};
 constexpr double kLeft = 60, kTop = 60, kPlotHeight = 320, kBarWidth = 11, kGap = 26;
 
-std::string escaped(const std::string& text) {
-  std::string safe;
-  for (const char c : text) {
-    if (c == '<')
-      safe += "&lt;";
-    else if (c == '&')
-      safe += "&amp;";
-    else
-      safe += c;
-  }
-  return safe;
-}
-
 /// `text` broken at blanks into lines of about `width` letters.
 std::vector<std::string> lines_of(const std::string& text, std::size_t width) {
   std::vector<std::string> lines(1);
@@ -135,40 +121,6 @@ std::vector<std::string> lines_of(const std::string& text, std::size_t width) {
     if (!lines.back().empty() && lines.back().size() + word.size() > width) lines.emplace_back();
   return lines;
 }
-
-class Picture {
- public:
-  Picture(double width, double height) {
-    add("<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 %.0f %.0f\" width=\"%.0f\" "
-        "height=\"%.0f\" font-family=\"Helvetica, Arial, sans-serif\">\n",
-        width, height, width, height);
-    rectangle(0, 0, width, height, "white");
-  }
-  void rectangle(double x, double y, double width, double height, const char* colour) {
-    add("<rect x=\"%.1f\" y=\"%.1f\" width=\"%.1f\" height=\"%.1f\" fill=\"%s\"/>\n", x, y, width,
-        height, colour);
-  }
-  void line(double x1, double x2, double y, const char* colour) {
-    add("<line x1=\"%.1f\" y1=\"%.1f\" x2=\"%.1f\" y2=\"%.1f\" stroke=\"%s\"/>\n", x1, y, x2, y,
-        colour);
-  }
-  void text(double x, double y, const std::string& text, int size = 11,
-            const char* anchor = "start") {
-    add("<text x=\"%.1f\" y=\"%.1f\" font-size=\"%d\" text-anchor=\"%s\" fill=\"#333333\">", x, y,
-        size, anchor);
-    text_ += escaped(text) + "</text>\n";
-  }
-  std::string finish() { return text_ + "</svg>\n"; }
-
- private:
-  template <class... Values>
-  void add(const char* format, Values... values) {
-    char buffer[400];
-    std::snprintf(buffer, sizeof buffer, format, values...);
-    text_ += buffer;
-  }
-  std::string text_;
-};
 
 }  // namespace
 
@@ -289,10 +241,7 @@ void write_svg(const Report& report, const std::string& path) {
   }
   for (std::size_t i = 0; i < advice.size(); ++i)
     picture.text(kLeft, base + 46 + 16 * static_cast<double>(i), advice[i], 12);
-  std::ofstream file(path);
-  file << picture.finish();
-  file.close();
-  if (!file) throw Error(Code::System, "cannot write " + path);
+  picture.write(path);
 }
 
 }  // namespace tersum::tools
