@@ -138,7 +138,7 @@ class Report:
     def compressed(self, name: str, document: dict) -> None:
         rows = [{"bytes": result["size_bytes"], **result} for result in document["results"]]
         title = f"Compressed {document['collective']}, {document['ranks']} ranks ({name})"
-        cells = by_size(rows, lambda _: f"`{document['compressor']}`",
+        cells = by_size(rows, lambda row: f"`{row.get('compressor', document['compressor'])}`",
                         lambda row: f"{row['time_us']:.4g} ({row['ratio']:.2f})", "method")
         self.section(title, {}, ["Microseconds (and the dense bytes over those sent).", "", *cells])
 

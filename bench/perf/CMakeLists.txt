@@ -1,7 +1,8 @@
 # Everything of tersum-perf but its main(), so that tests can check the checker.
 add_library(tersum_perf_core STATIC
-  buffers.cpp check.cpp environment.cpp options.cpp problem.cpp report.cpp sweep.cpp timing.cpp values.cpp
-  compressed/calls.cpp compressed/measure.cpp compressed/tensors.cpp)
+  buffers.cpp charts.cpp check.cpp environment.cpp options.cpp problem.cpp report.cpp sweep.cpp timing.cpp values.cpp
+  compressed/calls.cpp compressed/measure.cpp compressed/specs.cpp compressed/tensors.cpp
+  links/measure.cpp links/pairs.cpp links/probe.cpp links/table.cpp links/verdict.cpp)
 target_sources(tersum_perf_core PRIVATE $<IF:$<TARGET_EXISTS:tersum_cuda>,gpu/device.cpp;gpu/nccl.cpp,gpu/no_device.cpp>)
 target_link_libraries(tersum_perf_core
   PUBLIC nlohmann_json::nlohmann_json PRIVATE tersum_options CLI11::CLI11 ${CMAKE_DL_LIBS})

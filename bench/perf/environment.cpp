@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <fstream>
+#include <limits>
 #include <map>
 #include <sstream>
 #include <thread>
@@ -53,6 +54,7 @@ std::string transport_of(const Config& config, const std::string& route, bool is
 void find_transport(Communicator& communicator, Environment& environment) {
   const Session& session = *communicator.state()->session;
   std::set<std::string> own;  // Each is a transport's name, a blank, and a route.
+  double slowest = std::numeric_limits<double>::max();
   session.run_on_engine([&] {
     for (int peer = 0; peer < session.size(); ++peer) {
       if (peer == session.rank()) continue;
@@ -61,8 +63,12 @@ void find_transport(Communicator& communicator, Environment& environment) {
       const bool is_inside_host = session.host_of(peer) == session.host_of(session.rank());
       own.insert(transport_of(session.config(), route, is_inside_host) +
                  (is_inside_host ? " inside a host by " : " between hosts by ") + route);
+      const double rate = session.engine().transport().speed(peer).bytes_per_second;
+      if (!is_inside_host && rate > 0) slowest = std::min(slowest, rate);
     }
   });
+  communicator.all_reduce(&slowest, &slowest, 1, DType::Float64, ReduceOp::Min).wait();
+  if (slowest < std::numeric_limits<double>::max()) environment.link_gbit_per_s = slowest * 8 / 1e9;
   std::set<std::string> names;
   for (const std::string& text : gather_texts(communicator, joined(own, "\n"))) {
     std::istringstream lines(text);
@@ -74,6 +80,21 @@ void find_transport(Communicator& communicator, Environment& environment) {
   const std::string& setting = session.config().transport;
   if (names.empty()) names.insert(setting == "auto" ? "none" : setting);
   environment.transport = joined(names, "+");
+}
+
+/// A host has the name that TERSUM_HOST_ID gives it, or else its machine's.
+std::vector<Host> find_hosts(Communicator& communicator, const std::string& machine_name) {
+  const Session& session = *communicator.state()->session;
+  const std::string& id = communicator.config().host_id;
+  const std::vector<std::string> names = gather_texts(communicator, id.empty() ? machine_name : id);
+  std::vector<Host> hosts;
+  std::map<int, std::size_t> indices;
+  for (int rank = 0; rank < session.size(); ++rank) {
+    const auto [entry, is_new] = indices.emplace(session.host_of(rank), hosts.size());
+    if (is_new) hosts.push_back({names[static_cast<std::size_t>(rank)], {}});
+    hosts[entry->second].ranks.push_back(rank);
+  }
+  return hosts;
 }
 
 std::string emulation_of(const Environment& environment, std::size_t machines) {
@@ -160,10 +181,8 @@ Environment gather_environment(Communicator& communicator, const Options& option
   environment.cores = std::thread::hardware_concurrency();
   environment.hosts = gather_texts(communicator, names.nodename);
 
-  const Session& session = *communicator.state()->session;
-  std::set<int> hosts;
-  for (int rank = 0; rank < session.size(); ++rank) hosts.insert(session.host_of(rank));
-  environment.host_count = static_cast<int>(hosts.size());
+  environment.members = find_hosts(communicator, names.nodename);
+  environment.host_count = static_cast<int>(environment.members.size());
   const std::string machine = kernel_id().empty() ? names.nodename : kernel_id();
   const std::vector<std::string> machines = gather_texts(communicator, machine);
   environment.ranks_on_machine = static_cast<int>(std::ranges::count(machines, machine));

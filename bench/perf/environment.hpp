@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "perf/links/pairs.hpp"
 #include "perf/options.hpp"
 #include "tersum/communicator.hpp"
 
@@ -17,6 +18,8 @@ struct Environment {
   int ranks = 1;
   std::vector<std::string> hosts;  ///< The name of each rank's machine.
   int host_count = 1;              ///< The hosts as Tersum counts them, emulated ones included.
+  std::vector<Host> members;       ///< Those hosts, in the order of their first ranks.
+  double link_gbit_per_s = 0;      ///< The slowest link between them that tells its rate, or 0.
   int ranks_on_machine = 1;        ///< The ranks that share this rank's memory.
   /// What carries the data: "shm", "tcp", "rdma", "ucx", "peer-memory", or several with a "+".
   std::string transport;

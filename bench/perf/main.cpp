@@ -1,7 +1,8 @@
-// tersum-perf: time, bandwidth and correctness of a collective between the ranks of a job.
+// tersum-perf: time, bandwidth and correctness of a collective, or the links between a job's hosts.
 #include <string>
 #include <vector>
 
+#include "perf/links/table.hpp"
 #include "perf/options.hpp"
 #include "perf/start.hpp"
 #include "perf/sweep.hpp"
@@ -20,7 +21,13 @@ int run(const std::vector<std::string>& arguments, Config config, const transpor
     config.host_id = "rank-" + std::to_string(launch.rank);
   }
   auto communicator = Communicator::connect(options.apply(config));
-  return run_sweep(communicator, options) ? 0 : 1;
+  if (options.ranks > 0 && options.ranks != communicator.size()) {
+    throw UsageError("-n " + std::to_string(options.ranks) + ": the launcher has started " +
+                     std::to_string(communicator.size()) + " already; leave -n out");
+  }
+  if (!options.links) return run_sweep(communicator, options) ? 0 : 1;
+  run_links(communicator, options);
+  return 0;
 }
 
 }  // namespace

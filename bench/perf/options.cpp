@@ -5,8 +5,10 @@
 #include <chrono>
 #include <cstdlib>
 #include <map>
+#include <set>
 
 #include "load_compressors.hpp"
+#include "perf/compressed/specs.hpp"
 #include "src/base/config.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/version.hpp"
@@ -21,6 +23,7 @@ struct Words {
   std::string collective, minimum = "4", maximum = "16M", dtype = "fp32", op = "sum";
   bool check = false, no_check = false, only_in_place = false, only_out_of_place = false;
   std::string device = "host", compare, changed;
+  std::vector<std::string> compressors;
   bool has_dtype = false;
 };
 
@@ -51,7 +54,8 @@ T named(const std::string& option, const std::string& text, int count,
 }
 
 void add_options(CLI::App& app, Options& options, Words& words) {
-  app.add_option("collective", words.collective, collective_names())->required();
+  app.add_option("collective", words.collective,
+                 collective_names() + "; or links, which measures every pair of hosts");
   app.add_option("-n,--ranks", options.ranks,
                  "start that many ranks on this host (default: what suits it)")
       ->check(CLI::Range(1, 4096));
@@ -93,14 +97,15 @@ void add_options(CLI::App& app, Options& options, Words& words) {
       ->check(CLI::IsMember({"nccl"}));
   app.add_option("--nccl-library", options.nccl_library,
                  "file of NCCL, such as libnccl.so.2 (default: searched for)");
-  app.add_option("--compressor", options.compressor,
-                 "spec with which allreduce, reducescatter or allgather is compressed; allgather "
-                 "also takes delta, and delta:share=gpu");
+  app.add_option("--compressor", words.compressors,
+                 "specs, or all: compare these with the dense allreduce, reducescatter or "
+                 "allgather; allgather also takes delta, and delta:share=gpu");
   app.add_option("--changed", words.changed,
                  "with delta: share of the weights that change in a step, as 0.05 or 5% (default)");
   app.add_option("--load", options.load,
                  "shared library with compressors from outside; see bench/README.md");
   app.add_option("--json", options.json, "file for the results as JSON");
+  app.add_option("--svg", options.svg, "file for charts: time against size, gain against error");
   app.add_option("--timeout", options.timeout_ms, "milliseconds for one operation")
       ->check(CLI::Range(1, 86'400'000));
 }
@@ -149,9 +154,8 @@ double share_of(const std::string& text) {
   return share;
 }
 
-void interpret_delta(const Words& words, Options& options) {
+void check_delta(const Options& options) {
   const std::string spec = CLI::detail::to_lower(options.compressor);
-  options.delta_on_gpu = spec == "delta:share=gpu";
   if (spec != "delta" && spec != "delta:share=pinned" && !options.delta_on_gpu) {
     refuse("--compressor " + spec +
            ": write delta or delta:share=gpu, and the share of changed "
@@ -161,8 +165,37 @@ void interpret_delta(const Words& words, Options& options) {
     refuse("--compressor delta belongs to allgather, because it sends weights");
   }
   if (spec != "delta" && !options.device) refuse("--compressor " + spec + " needs --device cuda");
-  if (!words.changed.empty()) options.changed = share_of(words.changed);
-  if (!words.has_dtype) options.dtype = DType::BFloat16;
+}
+
+void check_compressor(const Words& words, const Options& options) {
+  const Collective collective = options.collective->collective;
+  if (options.delta) check_delta(options);
+  // make_compressor() says what is wrong with a spec.
+  const bool is_dense =
+      !options.delta && make_compressor(options.compressor)->traits().name == "none";
+  if (options.dtype == DType::Float64 && !(is_dense && collective == Collective::AllReduce)) {
+    refuse("--compressor " + options.compressor + " works on --dtype fp32, fp16 and bf16, not " +
+           words.dtype);
+  }
+  if (collective == Collective::AllGather && !options.delta) {
+    compressed_bytes(options.compressor, 1, options.dtype);  // It refuses methods with state.
+  }
+}
+
+void choose_compressors(const Words& words, Options& options) {
+  const auto add = [&](const std::string& spec) {
+    if (std::ranges::count(options.compressors, spec) == 0) options.compressors.push_back(spec);
+  };
+  for (const std::string& spec : split_specs(words.compressors)) {
+    if (CLI::detail::to_lower(spec) != "all") {
+      add(spec);
+      continue;
+    }
+    options.all_compressors = true;
+    std::ranges::for_each(all_specs(options.collective->reduces), add);
+  }
+  if (!options.compressors.empty()) options.compressor = options.compressors.front();
+  options.delta = std::ranges::any_of(options.compressors, is_delta);
 }
 
 void interpret_compressor(const Words& words, Options& options) {
@@ -179,16 +212,10 @@ void interpret_compressor(const Words& words, Options& options) {
   }
   if (words.only_out_of_place) refuse("a compressed call is always measured in place");
   options.out_of_place = false;
-  if (options.delta) interpret_delta(words, options);
-  // make_compressor() says what is wrong with a spec.
-  const bool is_dense =
-      !options.delta && make_compressor(options.compressor)->traits().name == "none";
-  if (options.dtype == DType::Float64 && !(is_dense && collective == Collective::AllReduce)) {
-    refuse("--compressor " + options.compressor + " works on --dtype fp32, fp16 and bf16, not " +
-           words.dtype);
-  }
-  if (collective == Collective::AllGather && !options.delta) {
-    compressed_bytes(options.compressor, 1, options.dtype);  // It refuses methods with state.
+  if (!words.changed.empty()) options.changed = share_of(words.changed);
+  if (options.delta && !words.has_dtype) options.dtype = DType::BFloat16;
+  for (const std::string& spec : options.compressors) {
+    check_compressor(words, options.with_compressor(spec));
   }
 }
 
@@ -199,6 +226,11 @@ constexpr int kReduceOps = static_cast<int>(ReduceOp::Product) + 1;
 /// What the words mean, and whether they go together.
 void interpret(const Words& words, Options& options) {
   options.collective = &find_collective(words.collective);
+  if (!options.load.empty()) load_compressors(options.load);
+  choose_compressors(words, options);
+  if (!options.svg.empty() && options.collective->collective == Collective::Barrier) {
+    refuse("--svg draws time against size, and a barrier has no size");
+  }
   options.min_bytes = size_of("--min", words.minimum);
   options.max_bytes = size_of("--max", words.maximum);
   if (options.min_bytes > options.max_bytes) {
@@ -234,11 +266,27 @@ void interpret(const Words& words, Options& options) {
     refuse("--nccl-library needs --compare nccl");
   }
   if (options.device) check_device(words, options);
-  if (!options.load.empty()) load_compressors(options.load);
-  const std::string method = options.compressor.substr(0, options.compressor.find_first_of(":+"));
-  options.delta = CLI::detail::to_lower(method) == "delta";
   if (!words.changed.empty() && !options.delta) refuse("--changed needs --compressor delta");
   if (!options.compressor.empty()) interpret_compressor(words, options);
+}
+
+/// --compressor takes all words behind it, so the collective may be the last of those.
+void take_collective(Words& words) {
+  if (!words.collective.empty()) return;
+  if (words.compressors.size() < 2) {
+    refuse("name a collective (" + collective_names() + "), or links");
+  }
+  words.collective = words.compressors.back();
+  words.compressors.pop_back();
+}
+
+void check_options_of_links(const CLI::App& app) {
+  const std::set<std::string> known{"collective", "--ranks", "--transport", "--json", "--timeout"};
+  for (const CLI::Option* option : app.get_options()) {
+    if (option->count() == 0 || known.contains(option->get_name())) continue;
+    refuse(option->get_name() +
+           " does not go with links, which takes -n, --transport, --json and --timeout");
+  }
 }
 
 std::string one_line(std::string text) {
@@ -265,6 +313,14 @@ std::vector<std::size_t> Options::sizes() const {
   return sizes;
 }
 
+Options Options::with_compressor(const std::string& spec) const {
+  Options one = *this;
+  one.compressor = spec;
+  one.delta = is_delta(spec);
+  one.delta_on_gpu = CLI::detail::to_lower(spec) == "delta:share=gpu";
+  return one;
+}
+
 Config Options::apply(Config config) const {
   if (!algorithm.empty()) config.algorithm = algorithm;
   if (!transport.empty()) config.transport = transport;
@@ -275,7 +331,7 @@ Config Options::apply(Config config) const {
 ParsedOptions parse_options(const std::vector<std::string>& arguments) {
   ParsedOptions parsed;
   Words words;
-  CLI::App app("Measures a collective between the ranks of a job, and checks its results.",
+  CLI::App app("Measures a collective and checks its results, or finds a job's slow hosts.",
                "tersum-perf");
   app.footer(
       "Time is the median over the calls of the slowest rank's time. algbw = size / time; busbw =\n"
@@ -283,6 +339,8 @@ ParsedOptions parse_options(const std::vector<std::string>& arguments) {
       "others. Sizes are whole buffers (all ranks' parts together). Start it alone, or under\n"
       "tersum-run, mpirun, torchrun or srun. Exit code: 0, 1 if a result is wrong or a call\n"
       "fails, 2 for a wrong command line.\n\n"
+      "links prints the bandwidth and the latency between every two hosts, and names the hosts\n"
+      "and links that are far from the median.\n\n"
       "These flags are not those of nccl-tests. There -n counts iterations and -i is a step in\n"
       "bytes; here -n counts ranks and -i iterations. -g and -c do not exist here. For command\n"
       "lines of nccl-tests use tersum-nccl-tests.");
@@ -291,7 +349,13 @@ ParsedOptions parse_options(const std::vector<std::string>& arguments) {
   try {
     app.parse(std::vector<std::string>(arguments.rbegin(), arguments.rend()));
     words.has_dtype = app.count("--dtype") > 0;
-    interpret(words, parsed.options);
+    take_collective(words);
+    parsed.options.links = words.collective == "links";
+    if (parsed.options.links) {
+      check_options_of_links(app);
+    } else {
+      interpret(words, parsed.options);
+    }
   } catch (const CLI::ExtrasError& error) {
     parsed.exit_code = kUsageExitCode;
     parsed.text = "tersum-perf: " + one_line(error.what()) +

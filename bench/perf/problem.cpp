@@ -91,8 +91,8 @@ const CollectiveTraits& find_collective(std::string_view name) {
   for (const CollectiveTraits& traits : kCollectives) {
     if (without_underscores(traits.name) == wanted) return traits;
   }
-  throw Error(Code::InvalidArgument,
-              "unknown collective '" + std::string(name) + "': there are " + collective_names());
+  throw Error(Code::InvalidArgument, "unknown collective '" + std::string(name) + "': there are " +
+                                         collective_names() + ", and links");
 }
 
 std::string collective_names() {
@@ -125,7 +125,8 @@ double bus_factor(Collective collective, int ranks) {
 Shape make_shape(const Problem& problem, std::size_t elements) {
   const auto ranks = static_cast<std::size_t>(problem.ranks);
   const auto rank = static_cast<std::size_t>(problem.rank);
-  const std::size_t part = elements / ranks;
+  const auto unit = std::max<std::size_t>(1, problem.part_alignment / element_bytes(problem.dtype));
+  const std::size_t part = elements / ranks / unit * unit;
   Shape shape;
   shape.count = shape.input_count = shape.output_count = shape.whole_count = elements;
   switch (problem.traits->collective) {

@@ -56,6 +56,7 @@ struct Problem {
   int rank = 0;
   int ranks = 1;
   bool may_spoil = false;
+  std::size_t part_alignment = 1;  ///< A rank's part is rounded down to a multiple of these bytes.
 };
 
 /// One call's arguments and result on this rank. Offsets and counts in elements. In place, input

@@ -7,6 +7,7 @@
 #include <fstream>
 #include <utility>
 
+#include "perf/charts.hpp"
 #include "perf/gpu/device.hpp"
 #include "tersum/version.hpp"
 
@@ -25,12 +26,15 @@ std::string formatted(const char* format, double value) {
   return text;
 }
 
-/// Four significant digits, at most seven characters.
 std::string short_number(double value) {
-  if (value >= 9999999) return formatted("%7.1e", value);
-  if (value >= 1000) return formatted("%7.0f", value);
-  if (value >= 100) return formatted("%7.1f", value);
-  return formatted("%7.2f", value);
+  const std::string text = number_text(value);
+  return std::string(7 - std::min<std::size_t>(7, text.size()), ' ') + text;
+}
+
+std::string joined(const std::vector<std::string>& words) {
+  std::string text;
+  for (const std::string& word : words) text += (text.empty() ? "" : " ") + word;
+  return text;
 }
 
 /// Wrong elements; those of a size that was not checked are not known.
@@ -40,9 +44,19 @@ std::string count_or_none(std::int64_t wrong) {
 
 }  // namespace
 
+void check_writable(const std::string& option, const std::string& path) {
+  if (path.empty() || std::ofstream(path)) return;
+  throw Error(Code::System,
+              option + " " + path + ": cannot write that file (" + std::strerror(errno) + ")");
+}
+
 Report::Report(const Options& options, const Environment& environment, bool prints,
                std::string note)
-    : options_(options), environment_(environment), prints_(prints), note_(std::move(note)) {
+    : options_(options),
+      environment_(environment),
+      prints_(prints),
+      note_(std::move(note)),
+      unit_(unit_for(environment.link_gbit_per_s)) {
   document_ = {
       {"tool", "tersum-perf"}, {"version", version()}, {"collective", options.collective->name}};
   document_.update(environment.json());
@@ -56,14 +70,18 @@ Report::Report(const Options& options, const Environment& environment, bool prin
       {"memory", options.device ? "cuda" : "host"},
       {"device", options.device ? device_name() : ""},
       {"graph", options.graph},
-      {"compressor", options.compressor},
+      {"compressor", joined(options.compressors)},
+      {"compressors", options.compressors},
       {"results", ordered_json::array()},
+      {"slowest_rank", nullptr},
   });
   if (options.delta) document_["changed"] = options.changed;
-  if (prints_ && !options.json.empty() && !std::ofstream(options.json)) {
-    throw Error(Code::System, "--json " + options.json + ": cannot write that file (" +
-                                  std::strerror(errno) + ")");
-  }
+  shows_shapes_ = std::ranges::any_of(options.compressors, [&](const std::string& spec) {
+    return !make_layout(options.with_compressor(spec), 1, 1).shape.empty();
+  });
+  if (!prints_) return;
+  check_writable("--json", options.json);
+  check_writable("--svg", options.svg);
 }
 
 void Report::print(const char* format, ...) {
@@ -102,7 +120,10 @@ void Report::print_compressor() {
   std::string collective(options_.collective->name);
   std::replace(collective.begin(), collective.end(), '_', '-');
   print("# compressor %s; bandwidths are those of an uncompressed %s in this time\n",
-        options_.compressor.c_str(), collective.c_str());
+        options_.all_compressors ? "all" : joined(options_.compressors).c_str(),
+        collective.c_str());
+  print("# dense: the time of the plain %s in %s; gain: that time over the compressed call's\n",
+        collective.c_str(), to_string(options_.dtype).data());
   print("# ratio: the bytes of that %s in %s over those that were sent\n", collective.c_str(),
         options_.collective->reduces ? "fp32" : to_string(options_.dtype).data());
   if (options_.delta) {
@@ -113,24 +134,25 @@ void Report::print_compressor() {
 void Report::print_titles() {
   const char* start = "#       size         count    type    redop   root";
   const char* units = "#        (B)    (elements)                        ";
+  const std::string unit = "(" + std::string(unit_.name) + ")";
   if (!options_.compressor.empty()) {
-    const bool has_shapes = !make_layout(options_, 1, 1).shape.empty();
-    print("%s     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs%s%s\n",
-          start, shows_link() ? "      link    ratio" : "", has_shapes ? "       shape" : "");
-    print("%s     (us)   (GB/s)   (GB/s)          (B/rank)                             %s\n", units,
-          shows_link() ? "  (B/host)   (link)" : "");
+    print("%s     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs", start);
+    print("    dense    gain%s%s%s\n", shows_link() ? "      link    ratio" : "",
+          shows_shapes_ ? "       shape" : "", shows_names() ? "  compressor" : "");
+    print("%s     (us) %s %s          (B/rank)%34s(us)%s\n", units, unit.c_str(), unit.c_str(), "",
+          shows_link() ? "          (B/host)   (link)" : "");
     return;
   }
   const bool compare = options_.compare_nccl;
-  const char* columns = compare ? "     time   algbw   busbw #wrong    NCCL   ratio #wrong"
-                                : "     time   algbw   busbw #wrong";
-  const char* column_units = compare ? "     (us)  (GB/s)  (GB/s)           (us)               "
-                                     : "     (us)  (GB/s)  (GB/s)       ";
+  const char* columns = compare ? "     time    algbw    busbw #wrong    NCCL   ratio #wrong"
+                                : "     time    algbw    busbw #wrong";
+  const std::string column_units =
+      "     (us) " + unit + " " + unit + (compare ? "           (us)               " : "       ");
   const int width = static_cast<int>(std::strlen(columns));
   print("#%49s%*s%*s\n", "", -width, "             out-of-place", -width,
         "               in-place");
   print("%s%s%s\n", start, columns, columns);
-  print("%s%s%s\n", units, column_units, column_units);
+  print("%s%s%s\n", units, column_units.c_str(), column_units.c_str());
 }
 
 std::string Report::row_start(std::size_t size_bytes, std::size_t count) const {
@@ -157,7 +179,7 @@ ordered_json Report::timing_json(std::size_t size_bytes, const Timing& timing, c
 ordered_json Report::add_measurement(const Row& row,
                                      const std::optional<Measurement>& measurement) {
   if (!measurement) {
-    print("  %7s %7s %7s %6s", "N/A", "N/A", "N/A", "N/A");
+    print("  %7s %8s %8s %6s", "N/A", "N/A", "N/A", "N/A");
     if (options_.compare_nccl) print(" %7s %7s %6s", "N/A", "N/A", "N/A");
     return nullptr;
   }
@@ -165,8 +187,8 @@ ordered_json Report::add_measurement(const Row& row,
   json["wire_bytes_per_rank"] = measurement->wire_bytes;
   json["wrong"] = options_.check ? ordered_json(measurement->wrong) : ordered_json(nullptr);
   wrong_ += std::max<std::int64_t>(0, measurement->wrong);
-  print("  %s %s %s %6s", short_number(measurement->timing.median_us).c_str(),
-        short_number(json["algbw_gb_per_s"]).c_str(), short_number(json["busbw_gb_per_s"]).c_str(),
+  print("  %s %8s %8s %6s", short_number(measurement->timing.median_us).c_str(),
+        bandwidth(json["algbw_gb_per_s"]).c_str(), bandwidth(json["busbw_gb_per_s"]).c_str(),
         count_or_none(measurement->wrong).c_str());
   if (measurement->nccl) add_comparison(*measurement, json);
   return json;
@@ -197,17 +219,24 @@ void Report::add(const Row& row) {
                                   {"in_place", std::move(in_place)}});
 }
 
-void Report::add(std::size_t asked_bytes, const CompressedResult& result) {
+void Report::add(const std::string& spec, std::size_t asked_bytes, const CompressedResult& result) {
   if (!result.left_out.empty()) {
-    print("# left out: %zu bytes, because %s\n", asked_bytes, result.left_out.c_str());
-    document_["left_out"].push_back({{"size_bytes", asked_bytes}, {"reason", result.left_out}});
+    print("# left out: %zu bytes%s, because %s\n", asked_bytes,
+          shows_names() ? (" with " + spec).c_str() : "", result.left_out.c_str());
+    document_["left_out"].push_back(
+        {{"compressor", spec}, {"size_bytes", asked_bytes}, {"reason", result.left_out}});
     return;
   }
   const std::size_t bytes = result.layout.elements() * element_bytes(options_.dtype);
   const std::size_t elements = result.layout.part;
   const std::vector<std::size_t>& shape = result.layout.shape;
-  ordered_json json = {{"size_bytes", bytes}, {"count", elements}};
+  ordered_json json = {{"compressor", spec},
+                       {"asked_bytes", asked_bytes},
+                       {"size_bytes", bytes},
+                       {"count", elements}};
   json.update(timing_json(bytes, result.timing, "equivalent_"));
+  json["dense_time_us"] = result.dense_us;
+  json["gain"] = result.gain();
   json["wire_bytes_per_rank"] = result.wire_bytes;
   json["dense_bytes_per_rank"] = result.dense_bytes;
   json["ratio"] = result.ratio;
@@ -218,28 +247,55 @@ void Report::add(std::size_t asked_bytes, const CompressedResult& result) {
   json["max_abs_error"] = options_.check ? ordered_json(result.max_abs_error) : nullptr;
   json["wrong"] = options_.check ? ordered_json(result.wrong) : nullptr;
   wrong_ += result.wrong;
+  print_row(spec, bytes, result, json);
+  document_["results"].push_back(std::move(json));
+}
+
+void Report::print_row(const std::string& spec, std::size_t bytes, const CompressedResult& result,
+                       const ordered_json& json) {
   const auto checked = [&](const std::string& text) { return options_.check ? text : "N/A"; };
-  print("%s  %s  %s  %s %7s %9.0f %8.2f %9s %9s", row_start(bytes, elements).c_str(),
+  print("%s  %s %8s %8s %7s %9.0f %8.2f %9s %9s", row_start(bytes, result.layout.part).c_str(),
         short_number(result.timing.median_us).c_str(),
-        short_number(json["equivalent_algbw_gb_per_s"]).c_str(),
-        short_number(json["equivalent_busbw_gb_per_s"]).c_str(),
+        bandwidth(json["equivalent_algbw_gb_per_s"]).c_str(),
+        bandwidth(json["equivalent_busbw_gb_per_s"]).c_str(),
         checked(std::to_string(result.wrong)).c_str(), result.wire_bytes, result.ratio,
         checked(formatted("%.2e", result.relative_l2_error)).c_str(),
         checked(formatted("%.2e", result.max_abs_error)).c_str());
+  print("  %s %s", short_number(result.dense_us).c_str(), short_number(result.gain()).c_str());
   if (shows_link()) print(" %9.0f %8.2f", result.link_bytes, result.link_ratio);
-  if (!shape.empty()) {
-    print(" %11s", (std::to_string(shape[0]) + "x" + std::to_string(shape[1])).c_str());
+  const std::vector<std::size_t>& shape = result.layout.shape;
+  if (shows_shapes_) {
+    print(" %11s", shape.empty()
+                       ? "-"
+                       : (std::to_string(shape[0]) + "x" + std::to_string(shape[1])).c_str());
   }
-  print("\n");
-  document_["results"].push_back(std::move(json));
+  print("%s\n", shows_names() ? ("  " + spec).c_str() : "");
+}
+
+void Report::add(const SlowestRank& slowest, std::size_t bytes) {
+  const auto rank = static_cast<std::size_t>(slowest.rank);
+  const Host& host = environment_.members[hosts_of_ranks(environment_.members)[rank]];
+  document_["slowest_rank"] = {{"rank", slowest.rank},
+                               {"host", host.name},
+                               {"stands_out", slowest.stands_out},
+                               {"bytes", bytes},
+                               {"median_us", slowest.median_us},
+                               {"times_us", slowest.times_us}};
+  print("# Slowest rank : %s%d on %s takes %s to exchange %zu bytes; the median is %s\n",
+        slowest.stands_out ? "" : "none stands out; rank ", slowest.rank, host.name.c_str(),
+        time_text(slowest.times_us[rank]).c_str(), bytes, time_text(slowest.median_us).c_str());
+  if (slowest.stands_out && environment_.host_count > 1) {
+    print("# tersum-perf links shows which hosts and links are slow\n");
+  }
 }
 
 bool Report::finish() {
   const double average = bus_count_ > 0 ? bus_sum_ / bus_count_ : 0;
+  if (environment_.ranks == 2) print("# Slowest rank : it takes three ranks to tell\n");
   print("# Out of bounds values : %lld %s\n", static_cast<long long>(wrong_),
         wrong_ == 0 ? "OK" : "FAILED");
-  print("# Avg %sbus bandwidth : %g\n#\n", options_.compressor.empty() ? "" : "equivalent ",
-        average);
+  print("# Avg %sbus bandwidth : %s %s\n#\n", options_.compressor.empty() ? "" : "equivalent ",
+        bandwidth(average).c_str(), unit_.name);
   if (!ratios_.empty()) {
     std::sort(ratios_.begin(), ratios_.end());
     print("# NCCL's time over ours: least %.2f, median %.2f\n#\n", ratios_.front(),
@@ -252,6 +308,7 @@ bool Report::finish() {
     file << document_.dump(2) << '\n';
     if (!file.flush()) throw Error(Code::System, "--json " + options_.json + ": cannot write it");
   }
+  if (prints_ && !options_.svg.empty()) write_charts(document_, options_.svg);
   return wrong_ == 0;
 }
 

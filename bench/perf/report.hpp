@@ -1,4 +1,4 @@
-// What rank 0 prints, in the columns of nccl-tests, and the same as JSON.
+// What rank 0 prints, and the same as JSON and as charts.
 #pragma once
 
 #include <cstddef>
@@ -10,8 +10,10 @@
 
 #include "perf/compressed/measure.hpp"
 #include "perf/environment.hpp"
+#include "perf/links/verdict.hpp"
 #include "perf/options.hpp"
 #include "perf/timing.hpp"
+#include "perf/units.hpp"
 #include "tersum/communicator.hpp"
 
 namespace tersum::perf {
@@ -41,22 +43,31 @@ struct Row {
   std::optional<Measurement> out_of_place, in_place;
 };
 
+/// Creates the file that an option names, if it names one. Error System if that cannot be.
+void check_writable(const std::string& option, const std::string& path);
+
 /// Prints if it is rank 0's, and counts on every rank.
 class Report {
  public:
-  /// Opens the JSON file at once. Error System if that cannot be. `note`: lines for the header.
+  /// Opens the files at once. Error System if that cannot be. `note`: lines for the header.
   Report(const Options& options, const Environment& environment, bool prints, std::string note);
 
   void header(const Peer& nccl = {});
   void add(const Row& row);
-  void add(std::size_t asked_bytes, const CompressedResult& result);
-  /// Prints the last lines and writes the JSON file. Returns true if nothing was wrong.
+  void add(const std::string& spec, std::size_t asked_bytes, const CompressedResult& result);
+  /// `bytes`: what the ranks have exchanged to find it.
+  void add(const SlowestRank& slowest, std::size_t bytes);
+  /// Prints the last lines and writes the files. Returns true if nothing was wrong.
   bool finish();
 
  private:
   void print(const char* format, ...) __attribute__((format(printf, 2, 3)));
   void print_compressor();
   void print_titles();
+  void print_row(const std::string& spec, std::size_t bytes, const CompressedResult& result,
+                 const nlohmann::ordered_json& json);
+  std::string bandwidth(double gb_per_s) const { return unit_.number(8 * gb_per_s); }
+  bool shows_names() const { return options_.compressors.size() > 1; }
   /// The link has columns of its own where ranks also send inside their hosts.
   bool shows_link() const {
     return environment_.host_count > 1 && environment_.host_count < environment_.ranks;
@@ -72,6 +83,8 @@ class Report {
   const Environment& environment_;
   bool prints_;
   std::string note_;
+  RateUnit unit_;
+  bool shows_shapes_ = false;
   nlohmann::ordered_json document_;
   double bus_sum_ = 0;
   int bus_count_ = 0;

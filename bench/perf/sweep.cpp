@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <limits>
+#include <map>
 #include <memory>
 #include <string>
 #include <vector>
@@ -11,6 +12,8 @@
 #include "perf/compressed/measure.hpp"
 #include "perf/gpu/device.hpp"
 #include "perf/gpu/nccl.hpp"
+#include "perf/links/measure.hpp"
+#include "perf/links/probe.hpp"
 #include "perf/problem.hpp"
 #include "perf/report.hpp"
 #include "perf/timing.hpp"
@@ -19,6 +22,10 @@ namespace tersum::perf {
 namespace {
 
 constexpr int kBarrierChecks = 20;
+/// Above it, a few dense calls suffice for a comparison, and many would take most of the run.
+constexpr std::size_t kLongDenseBytes = 1 << 20;
+/// A hopeless method with longer calls would hold up `--compressor all` for minutes.
+constexpr double kLongCallUs = 100e3;
 
 class Sweep {
  public:
@@ -26,8 +33,9 @@ class Sweep {
       : communicator_(communicator),
         options_(options),
         one_host_(environment.one_host()),
-        problem_{options.collective,  options.dtype,       options.op,       options.root,
-                 communicator.rank(), communicator.size(), options.may_spoil},
+        problem_{options.collective, options.dtype,         options.op,
+                 options.root,       communicator.rank(),   communicator.size(),
+                 options.may_spoil,  options.part_alignment},
         call_(make_call(communicator, problem_)),
         inputs_(largest_bytes(options)),
         outputs_(largest_bytes(options)) {
@@ -196,10 +204,6 @@ class Sweep {
 void check_ranks(const Communicator& communicator, const Options& options) {
   const int ranks = communicator.size();
   const auto refuse = [](const std::string& what) { throw UsageError(what); };
-  if (options.ranks > 0 && options.ranks != ranks) {
-    refuse("-n " + std::to_string(options.ranks) + ": the launcher has started " +
-           std::to_string(ranks) + " already; leave -n out");
-  }
   if (options.root >= ranks) {
     refuse("--root " + std::to_string(options.root) + ": ranks go up to " +
            std::to_string(ranks - 1));
@@ -209,25 +213,57 @@ void check_ranks(const Communicator& communicator, const Options& options) {
   }
 }
 
-bool run_compressed(Communicator& communicator, const Options& options,
-                    const Environment& environment, Report& report) {
+/// Times the plain collective as compressed calls are timed: in place, and each call waited for.
+double dense_time_us(Communicator& communicator, Options options, const Environment& environment,
+                     std::size_t bytes) {
+  options.min_bytes = options.max_bytes = bytes;
+  options.check = false;
+  options.blocking = Blocking::Wait;
+  if (bytes > kLongDenseBytes) {
+    options.iterations = std::min(options.iterations, 5);
+    options.warmup = std::min(options.warmup, 2);
+  }
+  return Sweep(communicator, options, environment).measure(bytes).in_place->timing.median_us;
+}
+
+void compare_compressors(Communicator& communicator, const Options& options,
+                         const Environment& environment, Report& report) {
   report.header();
   bool has_rows = false;
   std::string reason;
+  std::map<std::string, std::size_t> too_slow_at;
   for (const std::size_t bytes : options.sizes()) {
-    const CompressedResult result = measure_compressed(
-        communicator, options, environment.host_count, bytes / element_bytes(options.dtype));
-    report.add(bytes, result);
-    has_rows = has_rows || result.left_out.empty();
-    reason = result.left_out;
+    const double dense_us = dense_time_us(communicator, options, environment, bytes);
+    for (const std::string& spec : options.compressors) {
+      CompressedResult result;
+      if (too_slow_at.contains(spec)) {
+        result.left_out = "it was ten times slower than the dense call at " +
+                          std::to_string(too_slow_at[spec]) + " bytes";
+      } else {
+        result = measure_compressed(communicator, options.with_compressor(spec),
+                                    environment.host_count, bytes / element_bytes(options.dtype));
+      }
+      result.dense_us = dense_us;
+      report.add(spec, bytes, result);
+      has_rows = has_rows || result.left_out.empty();
+      reason = result.left_out;
+      if (options.all_compressors &&
+          result.timing.median_us > std::max(kLongCallUs, 10 * dense_us)) {
+        too_slow_at[spec] = bytes;
+      }
+    }
   }
   if (!has_rows) {
-    throw UsageError("--compressor " + options.compressor +
-                     " was timed at no size from --min to "
-                     "--max, because " +
-                     reason);
+    throw UsageError("--compressor " + options.compressors.back() +
+                     " was timed at no size from --min to --max, because " + reason);
   }
-  return report.finish();
+}
+
+void measure_plain(Communicator& communicator, const Options& options,
+                   const Environment& environment, Report& report) {
+  Sweep sweep(communicator, options, environment);
+  report.header(sweep.peer());
+  for (const std::size_t bytes : options.sizes()) report.add(sweep.measure(bytes));
 }
 
 }  // namespace
@@ -248,11 +284,17 @@ bool run_sweep(Communicator& communicator, Options options) {
   }
   const std::string note = fit_sizes_to_memory(communicator, environment, 1, options);
   Report report(options, environment, communicator.rank() == 0, note);
-  if (!options.compressor.empty())
-    return run_compressed(communicator, options, environment, report);
-  Sweep sweep(communicator, options, environment);
-  report.header(sweep.peer());
-  for (const std::size_t bytes : options.sizes()) report.add(sweep.measure(bytes));
+  if (options.compressors.empty()) {
+    measure_plain(communicator, options, environment, report);
+  } else {
+    compare_compressors(communicator, options, environment, report);
+  }
+  // Messages in host memory say nothing about the links between the GPUs of one host.
+  if (communicator.size() > 2 && !(options.device && environment.host_count == 1)) {
+    const std::size_t part = options.sizes().back() / static_cast<std::size_t>(communicator.size());
+    const std::size_t bytes = std::min(part, kLargestProbeBytes);
+    report.add(find_slowest_rank(communicator, environment.members, bytes), bytes);
+  }
   return report.finish();
 }
 

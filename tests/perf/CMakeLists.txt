@@ -10,7 +10,7 @@ foreach(source IN LISTS test_sources)
   get_filename_component(name ${source} NAME_WE)
   tersum_test(perf_${name} SOURCES ${source} LIBS tersum_perf_core $<TARGET_NAME_IF_EXISTS:tersum_nccl_loader> tersum_runtime)
 endforeach()
-target_sources(perf_check_test PRIVATE compressed_cases.cpp)  # A program of its own would cost more.
+target_sources(perf_check_test PRIVATE compressed_cases.cpp links_cases.cpp)  # Programs of their own would cost more.
 
 find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
 

@@ -59,7 +59,7 @@ def test_i_is_a_step_in_bytes_and_capital_n_repeats():
 
 
 def test_all_types_operators_and_roots_are_checked():
-    rows = table("-d all -o all -r all -w 0 -n 1", "reduce_perf")
+    rows = table("-d all -o all -r -1 -w 0 -n 1", "reduce_perf")
     assert len({tuple(row[2:5]) for row in rows}) == len(rows) == 10 * 5 * 2
     assert {row[8] for row in rows} == {row[12] for row in rows} == {"0"}
 
@@ -101,6 +101,28 @@ def test_a_split_makes_groups(variables, group):
 def test_other_values_are_refused_by_their_flag(flags):
     said = refusal(NCCL_TESTS, "reduce_perf", *SMALL, *flags.split())
     assert f": {flags.split()[0]} " in said
+
+
+@pytest.mark.parametrize("test", ["all_gather", "reduce_scatter", "alltoall"])
+def test_each_part_is_rounded_down_to_16_bytes(test):
+    rows = table("-g 3 -b 32 -e 1M -f 32768 -d half", f"{test}_perf")
+    assert [row[:2] for row in rows] == [["0", "0"], ["1048560", "174760"]]
+
+
+@pytest.mark.parametrize(("least", "passes"), [("1e-12", True), ("100000", False)])
+def test_a_health_check_fails_below_its_bandwidth(tmp_path, least, passes):
+    file = tmp_path / "result.json"
+    words = ["all_reduce_perf", *SMALL, "-a", 0, "-J", file]
+    done = run(NCCL_TESTS, *words, check=False, NCCL_TESTS_MIN_BW=least)
+    assert done.returncode == (0 if passes else 1)
+    verdict = re.search(r"^# Avg bus bandwidth    : \S+ (\w+)$", done.stdout, re.M)[1]
+    assert verdict == ("OK" if passes else "FAILED")
+    assert json.loads(file.read_text())["average_bus_bandwidth"]["okay"] == passes
+
+
+def test_a_bandwidth_that_is_no_number_is_refused():
+    said = refusal(NCCL_TESTS, "all_reduce_perf", *SMALL, NCCL_TESTS_MIN_BW="fast")
+    assert "NCCL_TESTS_MIN_BW=fast" in said
 
 
 def test_unknown_tests_and_splits_are_refused():

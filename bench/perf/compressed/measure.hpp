@@ -17,6 +17,7 @@ struct CompressedResult {
   /// If it is not empty, nothing was measured, and this says why.
   std::string left_out;
   Timing timing;
+  double dense_us = 0;     ///< The median time of the plain collective, which the caller measures.
   double wire_bytes = 0;   ///< What a rank sends, on average over the ranks.
   double dense_bytes = 0;  ///< See SentBytes::dense.
   double ratio = 0;        ///< dense_bytes / wire_bytes, or 0 if nothing is sent.
@@ -26,6 +27,8 @@ struct CompressedResult {
   double relative_l2_error = 0;
   double max_abs_error = 0;
   std::int64_t wrong = 0;  ///< It is summed over the ranks.
+
+  double gain() const { return dense_us / timing.median_us; }
 };
 
 /// Measures a buffer of `elements` in a job of `hosts` hosts. All ranks call it.

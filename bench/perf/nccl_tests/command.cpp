@@ -3,6 +3,7 @@
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <array>
+#include <cmath>
 #include <cstdlib>
 #include <filesystem>
 #include <regex>
@@ -85,7 +86,7 @@ void add_sizes_and_operations(CLI::App& app, Flags& flags) {
   app.add_option("-o,--op", flags.op, "sum, prod, max, min, avg or all")->capture_default_str();
   app.add_option("-d,--datatype", flags.type, "float, half, bfloat16, int32, ... or all")
       ->capture_default_str();
-  app.add_option("-r,--root", flags.root, "a rank, or all")->capture_default_str();
+  app.add_option("-r,--root", flags.root, "a rank, or -1 for all")->capture_default_str();
 }
 
 void add_other_flags(CLI::App& app, Flags& flags, Command& command) {
@@ -176,6 +177,18 @@ void choose_sizes(const Flags& flags, Options& options) {
   options.step_bytes = step;
 }
 
+/// A value that is no number is refused, because a health check would pass with it.
+std::optional<double> min_bandwidth() {
+  const std::string text = transport::process_environment()("NCCL_TESTS_MIN_BW").value_or("");
+  if (text.empty()) return std::nullopt;
+  char* end = nullptr;
+  const double bandwidth = std::strtod(text.c_str(), &end);
+  if (*end != '\0' || !std::isfinite(bandwidth)) {
+    throw UsageError("NCCL_TESTS_MIN_BW=" + text + ": give a number of GB/s, such as 12.5");
+  }
+  return bandwidth < 0 ? std::nullopt : std::optional(bandwidth);
+}
+
 void interpret_flags(const Flags& flags, Command& command) {
   for (std::size_t index = 0; index < kFixedFlags.size(); ++index) {
     const FixedFlag& flag = kFixedFlags[index];
@@ -190,7 +203,7 @@ void interpret_flags(const Flags& flags, Command& command) {
   command.dtypes = values_of("-d", flags.type, kTypes);
   command.ops = values_of("-o", flags.op, kOperators);
   if (!options.collective->reduces) command.ops = {ReduceOp::Sum};
-  if (flags.root != "all") {
+  if (flags.root != "-1" && flags.root != "all") {
     command.root = transport::parse_number("-r", flags.root, 0, 1 << 20);
   }
   if (!options.collective->rooted) command.root = 0;
@@ -207,6 +220,8 @@ void interpret_flags(const Flags& flags, Command& command) {
   }
   command.reported = static_cast<Reported>(flags.average);
   command.timestamps = flags.timestamps != 0;
+  command.min_bandwidth = min_bandwidth();
+  options.part_alignment = 16;
   options.check = flags.checks > 0;
   options.check_passes = flags.checks;
   options.blocking = static_cast<Blocking>(flags.blocking);
@@ -230,7 +245,8 @@ Command parse_command(const std::vector<std::string>& arguments) {
       "  tersum-nccl-tests ./build/all_reduce_perf -b 8 -e 128M -f 2 -g 8\n"
       "  mpirun -np 8 tersum-nccl-tests ./build/all_reduce_perf -b 8 -e 8G -f 2 -g 1\n"
       "NCCL_TESTS_SPLIT divides the ranks into groups. Sizes that would take over half of the\n"
-      "free memory are left out. To time compressors, use tersum-perf.");
+      "free memory are left out. The run fails below 90 % of NCCL_TESTS_MIN_BW, an average bus\n"
+      "bandwidth in GB/s. To time compressors, use tersum-perf.");
   app.set_version_flag("--version", std::string("tersum-nccl-tests ") + version());
   add_sizes_and_operations(app, flags);
   add_other_flags(app, flags, command);

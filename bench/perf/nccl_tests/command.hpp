@@ -28,7 +28,8 @@ struct Command {
   int cycles = 1;           ///< With 0 there is no end.
   Reported reported = Reported::Average;
   bool timestamps = false;
-  std::string device = "auto";  ///< Or "host", or "cuda".
+  std::optional<double> min_bandwidth;  ///< It is NCCL_TESTS_MIN_BW, in GB/s.
+  std::string device = "auto";          ///< Or "host", or "cuda".
 };
 
 /// Reads the arguments without the program's name.

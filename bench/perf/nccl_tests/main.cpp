@@ -76,7 +76,7 @@ void check_graph(Communicator& world, const Communicator& group) {
   throw UsageError("-G needs GPUs of one host with access to each other's memory; leave it out");
 }
 
-/// Returns true if no result was wrong.
+/// Returns true if the test has passed.
 bool run_test(Communicator& world, Command& command, std::optional<int> color) {
   choose_device(world, command);
   Communicator group = color ? world.split(*color, world.rank()) : world;

@@ -1,11 +1,8 @@
 #include "perf/nccl_tests/table.hpp"
 
 #include <array>
-#include <cerrno>
 #include <cstdio>
-#include <cstring>
 #include <ctime>
-#include <fstream>
 #include <iomanip>
 #include <sstream>
 
@@ -19,6 +16,7 @@ namespace {
 using nlohmann::ordered_json;
 
 constexpr int kTimestampWidth = 21;
+constexpr double kShareOfMinBandwidth = 0.9;
 
 template <class Value>
 std::string cell(int width, const Value& value) {
@@ -27,10 +25,10 @@ std::string cell(int width, const Value& value) {
   return text.str();
 }
 
-/// Takes as many decimals as the column has room for, up to two.
+/// Takes as many decimals as the column has room for: up to two, or four on a slow link.
 std::string number_cell(int width, double value) {
   std::ostringstream text;
-  for (int decimals = 2; decimals >= 0; --decimals) {
+  for (int decimals = value > 0 && value < 0.1 ? 4 : 2; decimals >= 0; --decimals) {
     text.str("");
     text << std::fixed << std::setprecision(decimals) << value;
     if (static_cast<int>(text.str().size()) <= width) break;
@@ -79,10 +77,7 @@ Table::Table(Communicator& world, const Command& command, const Environment& env
              int group_size, const std::string& notes)
     : world_(world), command_(command), group_size_(group_size) {
   const Options& options = command.options;
-  if (world.rank() == 0 && !options.json.empty() && !std::ofstream(options.json)) {
-    throw Error(Code::System,
-                "-J " + options.json + ": cannot write that file (" + std::strerror(errno) + ")");
-  }
+  if (world.rank() == 0) check_writable("-J", options.json);
   document_ = {{"tool", "tersum-nccl-tests"}, {"version", version()}, {"test", command.test}};
   document_.update(environment.json());
   document_["ranks_in_group"] = group_size;
@@ -150,16 +145,22 @@ void Table::add(const Options& options, const Row& row) {
 
 bool Table::finish() {
   const double average = bus_count_ > 0 ? bus_sum_ / static_cast<double>(bus_count_) : 0;
+  // Rank 0 judges what it prints. Under -a 0 or a split, other ranks have other averages.
+  const std::optional<double>& least = command_.min_bandwidth;
+  int is_fast = !least || average >= kShareOfMinBandwidth * *least ? 1 : 0;
+  world_.broadcast(&is_fast, 1, DType::Int32, 0).wait();
+  const char* verdict = is_fast == 1 ? " OK" : " FAILED";
   std::ostringstream text;
   text << "# Out of bounds values : " << wrong_ << (wrong_ == 0 ? " OK" : " FAILED")
-       << "\n# Avg bus bandwidth    : " << average << "\n#\n";
+       << "\n# Avg bus bandwidth    : " << average << (least ? verdict : "") << "\n#\n";
   print(text.str());
   if (world_.rank() == 0 && !command_.options.json.empty()) {
     document_["out_of_bounds"] = {{"count", wrong_}, {"okay", wrong_ == 0}};
     document_["average_bus_bandwidth"] = {{"bandwidth", average}};
+    if (least) document_["average_bus_bandwidth"]["okay"] = is_fast == 1;
     write_json(command_.options.json, document_);
   }
-  return wrong_ == 0;
+  return wrong_ == 0 && is_fast == 1;
 }
 
 }  // namespace tersum::perf::nccl_tests

@@ -22,7 +22,8 @@ class Table {
 
   /// Adds a row that was measured with `options`.
   void add(const Options& options, const Row& row);
-  /// Prints the last lines and writes the JSON file. Returns true if nothing was wrong.
+  /// Prints the last lines and writes the JSON file. Returns true if nothing was wrong, and the
+  /// bandwidth has reached what NCCL_TESTS_MIN_BW asks for.
   bool finish();
 
  private:
