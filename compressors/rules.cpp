@@ -7,16 +7,26 @@
 namespace tersum::compressors {
 namespace {
 
-bool compressible(DType dtype) noexcept {
-  return dtype == DType::Float16 || dtype == DType::BFloat16 || dtype == DType::Float32;
-}
-
 [[noreturn]] void refuse_rule(std::size_t number, std::string_view rule, const std::string& what) {
   throw Error(Code::InvalidArgument, "compressor rule " + std::to_string(number) + " '" +
                                          std::string(rule) + "': " + what);
 }
 
 }  // namespace
+
+bool compressible(DType dtype) noexcept {
+  return dtype == DType::Float16 || dtype == DType::BFloat16 || dtype == DType::Float32;
+}
+
+std::string state_of(const Compressor& compressor) {
+  const CompressorTraits& traits = compressor.traits();
+  if (traits.aggregation == Aggregation::Rounds) return "needs several rounds between all ranks";
+  if (traits.dense_steps > 0) return "counts the steps of a warm-up";
+  const auto reducer = compressor.reducer();
+  if (compressor.make_state(1) != nullptr || (reducer && reducer->make_state(1) != nullptr))
+    return "keeps error feedback from step to step";
+  return {};
+}
 
 CompressorRules::CompressorRules(std::string default_spec, std::string rules, std::size_t min_bytes)
     : none_(make_compressor("none")),

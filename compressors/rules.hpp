@@ -12,6 +12,13 @@
 
 namespace tersum::compressors {
 
+/// Returns whether compressors take this type: fp32, bf16 and fp16.
+bool compressible(DType dtype) noexcept;
+
+/// Returns why only a gradient exchange can use `compressor`, as in "counts the steps of a warm-up".
+/// It is empty for a method without state.
+std::string state_of(const Compressor& compressor);
+
 /// What `spec` stands for if Muon takes the gradient: another preset for those with too few bits, and
 /// else nothing. It is in registry.cpp, beside the presets.
 std::optional<std::string> preset_for_muon(std::string_view spec);

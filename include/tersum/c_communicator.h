@@ -58,11 +58,12 @@ typedef struct tersum_call_options {
                        * different tags do not wait for each other. */
   int may_spoil;      /**< 1: a failed call may leave anything in the output, which saves large
                        * calls in host memory a copy. 0: it is as it was. */
-  const char* compressor; /**< spec for all-gathers and messages, or NULL: see c_compressed.h */
+  const char* compressor; /**< spec for sums, all-gathers and messages, or NULL: c_compressed.h */
+  int detached;           /**< 1: a compressed sum of GPU memory does not block: c_compressed.h */
 } tersum_call_options_t;
 
 #define TERSUM_CALL_OPTIONS_INIT \
-  { sizeof(tersum_call_options_t), 1.0, 1.0, 0, NULL, 0, 0, 0, NULL }
+  { sizeof(tersum_call_options_t), 1.0, 1.0, 0, NULL, 0, 0, 0, NULL, 0 }
 
 /** Makes a new group of `count` ranks of this one, in their order. These ranks alone call it, with the
  * same list; it blocks. Groups can be made at the same time in several threads if their members or
@@ -107,8 +108,7 @@ TERSUM_API int tersum_comm_leave_in_background(tersum_comm_t* comm);
  * - Ranks that disagree about a call (collective, count, dtype, operator, root, scale) all get
  *   TERSUM_MISMATCH. */
 
-/** Reduces input[count] of all ranks into output[count] of all ranks. In place or not. All ranks
- * get the same bits. */
+/** Reduces input[count] of all ranks into output[count], with the same bits on all. May be in place. */
 TERSUM_API int tersum_all_reduce(tersum_comm_t* comm, const void* input, void* output, size_t count,
                                  tersum_dtype_t dtype, tersum_op_t op,
                                  const tersum_call_options_t* options, tersum_work_t** work);

@@ -1,8 +1,12 @@
-/* Tersum's C interface: all-gathers and messages that travel compressed. Conventions: tersum.h.
+/* Tersum's C interface: sums, all-gathers and messages that travel compressed. Conventions: tersum.h.
  *
- * tersum_all_gather(), tersum_send(), tersum_receive() and tersum_send_receive() take a spec in
- * tersum_call_options_t::compressor. CallOptions::compressor in tersum/communicator.hpp has the
- * rules. tersum_delta_all_gather() loses nothing: it sends what has changed. */
+ * tersum_all_reduce(), tersum_reduce_scatter(), tersum_reduce_scatter_v(), tersum_all_gather() and
+ * messages take a spec in tersum_call_options_t::compressor. With "none" they are exact. With NULL,
+ * TERSUM_SUM_COMPRESSOR decides for sums and averages of 64 KiB or more between hosts. A compressed
+ * sum of GPU memory blocks until it is done. With `detached` it returns at once, and its stream does
+ * not wait for it. CallOptions in tersum/communicator.hpp has the rules.
+ *
+ * tersum_delta_all_gather() loses nothing: it sends what has changed. */
 #pragma once
 
 #include "tersum/c_communicator.h"

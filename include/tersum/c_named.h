@@ -47,6 +47,8 @@ typedef struct tersum_named_call {
   const size_t* splits; /**< of an all-to-all: rows for each rank; NULL: the same number for all */
   int priority;         /**< the lowest goes first */
   const char* remark;   /**< what else must agree between ranks, in words; may be NULL */
+  /** Of an all-reduce or reduce-scatter: a spec, or "none". NULL: TERSUM_SUM_COMPRESSOR decides. */
+  const char* compressor;
 } tersum_named_call_t;
 
 /** All ranks of `comm` call it; it blocks. Free it with tersum_named_destroy(). */

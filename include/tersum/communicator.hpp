@@ -40,8 +40,7 @@ struct CallOptions {
   double post_scale = 1.0;
   /// Deadline of this call; 0: TERSUM_TIMEOUT_MS.
   std::chrono::milliseconds timeout{0};
-  /// Of send(), receive() and create_group(), 0 or more. Messages with different tags do not wait
-  /// for each other.
+  /// Of messages and create_group(), 0 or more. Messages of different tags do not wait for each other.
   int tag = 0;
   /// For tensors in GPU memory: the call runs in this stream, after what is there already. Tensors
   /// in host memory take none.
@@ -57,20 +56,23 @@ struct CallOptions {
   /// A failed call may leave anything in the output. That saves large calls in host memory a
   /// copy. By default the output is as it was.
   bool may_spoil = false;
-  /// Spec of the compressor with which all_gather(), send(), receive() or send_receive() move
-  /// fp32, bf16 or fp16: "qint:bits=8". Empty and "none": elements travel as they are.
+  /// Spec of the compressor, such as "preset:lean", for fp32, bf16 or fp16 in the sums and averages
+  /// of all_reduce() and reduce_scatter(), in all_gather() and in messages. "none": they are exact.
+  /// - Empty: TERSUM_SUM_COMPRESSOR decides for sums and averages of 64 KiB or more between hosts.
   /// - All ranks of the call give the same method and parameters; else they get Mismatch.
   /// - Methods with state, rounds or a warm-up, other dtypes and other calls: InvalidArgument.
-  /// - All ranks of an all-gather get the same bits: each decodes its own part, too. What
-  ///   send_receive() sends to this rank itself is copied as it is.
+  /// - All ranks get the same bits. What send_receive() sends to this rank itself stays as it is.
   /// - Random draws depend on TERSUM_SEED, the sender, the number of the call and the element.
-  /// - GPU memory passes through host memory, in the stream's order; the CPU compresses it.
+  /// - The GPU compresses its sums, and the call blocks until they are done. For other calls GPU
+  ///   memory passes through host memory, in the stream's order, and the CPU compresses it.
   std::string compressor{};
+  /// With it, a compressed sum of GPU memory does not block. The stream does not wait for it either,
+  /// so touch its tensors only when the Work is done. It changes nothing for other calls.
+  bool detached = false;
 };
 
-/// The bytes in which `count` elements travel to one rank under CallOptions::compressor. For
-/// methods whose size depends on the values it is the upper bound. Error InvalidArgument for a spec
-/// or dtype that the call would refuse.
+/// The most bytes in which `count` elements travel to one rank in a compressed all-gather or
+/// message. Error InvalidArgument for a spec or dtype that the call would refuse.
 std::size_t compressed_bytes(std::string_view compressor, std::size_t count, DType dtype);
 
 /// A ticket: text of at most 127 characters that says where the ranks of a new job meet. Call this in
@@ -139,7 +141,9 @@ class Communicator {
   static Communicator connect(const Config& config = Config::from_environment());
 
   Communicator() = default;
-  explicit Communicator(std::shared_ptr<CommunicatorState> state) : state_(std::move(state)) {}
+  /// For the library. TERSUM_SUM_COMPRESSOR reaches neither an exact handle nor the groups it makes.
+  explicit Communicator(std::shared_ptr<CommunicatorState> state, bool is_exact = true)
+      : state_(std::move(state)), is_exact_(is_exact) {}
   bool valid() const noexcept { return state_ != nullptr; }
 
   int rank() const;
@@ -148,8 +152,7 @@ class Communicator {
   int world_rank(int rank) const;
   const Config& config() const;
 
-  /// Reduces input[count] of all ranks into output[count] of all ranks. In place or not. All ranks
-  /// get the same bits.
+  /// Reduces input[count] of all ranks into output[count], with the same bits on all. May be in place.
   Work all_reduce(const void* input, void* output, std::size_t count, DType dtype,
                   ReduceOp op = ReduceOp::Sum, const CallOptions& options = {});
 
@@ -162,8 +165,7 @@ class Communicator {
   Work reduce_scatter_v(const void* input, void* output, std::span<const std::size_t> counts,
                         DType dtype, ReduceOp op = ReduceOp::Sum, const CallOptions& options = {});
 
-  /// Collects input[count] of all ranks in output[count * size()], in rank order. In place: input
-  /// is part rank() of output.
+  /// Collects input[count] of all ranks in output[count * size()]. In place: input is part rank().
   Work all_gather(const void* input, void* output, std::size_t count, DType dtype,
                   const CallOptions& options = {});
 
@@ -175,13 +177,11 @@ class Communicator {
   Work broadcast(void* data, std::size_t count, DType dtype, int root,
                  const CallOptions& options = {});
 
-  /// Reduces input[count] of all ranks into output[count] of `root`. Other ranks' output may be
-  /// null.
+  /// Reduces input[count] of all ranks into output[count] of `root`. Others' output may be null.
   Work reduce(const void* input, void* output, std::size_t count, DType dtype, ReduceOp op,
               int root, const CallOptions& options = {});
 
-  /// Sends part r of input to rank r, which stores it as part rank() of its output. Each of the
-  /// size() parts has `count` elements. Not in place.
+  /// Sends part r of input[count * size()] to rank r, as part rank() of its output. Not in place.
   Work all_to_all(const void* input, void* output, std::size_t count, DType dtype,
                   const CallOptions& options = {});
 
@@ -244,6 +244,7 @@ class Communicator {
 
  private:
   std::shared_ptr<CommunicatorState> state_;
+  bool is_exact_ = true;
 };
 
 }  // namespace tersum

@@ -129,6 +129,10 @@ struct Config {
   /// TERSUM_DELTA_BYTES: the most that a DeltaGather keeps on each host; 0: half of the free memory
   std::size_t delta_bytes = 0;
 
+  /// TERSUM_SUM_COMPRESSOR: spec without state for the program's own sums and averages of fp32, bf16
+  /// and fp16 that have 64 KiB or more and cross hosts. It must be the same on all ranks
+  std::string sum_compressor = "none";
+
   /// The defaults, with what the environment sets. Error InvalidArgument for a misspelt TERSUM_*
   /// name or a bad value. It warns of other unknown names, and loads TERSUM_PLUGINS.
   static Config from_environment();

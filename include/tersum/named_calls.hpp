@@ -65,6 +65,9 @@ struct NamedCall {
   int priority = 0;
   /// Whatever else must agree, in words that an error can show: "tensors on a GPU".
   std::string remark;
+  /// Of an AllReduce or ReduceScatter, as CallOptions::compressor. If it is empty,
+  /// TERSUM_SUM_COMPRESSOR decides for each tensor by its own size.
+  std::string compressor;
 };
 
 /// What a call gives besides what it writes to the caller's memory.
@@ -93,7 +96,7 @@ class NamedWork : public Work {
 ///
 /// - A call starts when all ranks have made it. The first rank of the communicator hears of all
 ///   calls and gives out their order. A call that is repeated costs some bits for that.
-/// - Small all-reduces that are ready at the same time travel together.
+/// - Small all-reduces that are ready at the same time travel together, unless they are compressed.
 /// - If ranks disagree about a call, it fails on all of them with Mismatch, which names ranks and
 ///   values. All else goes on.
 /// - A call that some rank has not made waits, without a deadline. The log tells who has not called

@@ -56,9 +56,13 @@ class Communicator:
     stream: for arrays in GPU memory, the CUDA stream as a number; without it the default stream.
     pre_scale, post_scale: factors of each input and each result of a reduction.
     may_spoil: True skips the backup of the output, which is faster. If the call fails, the output then holds anything.
-    compressor: for all_gather() without counts, send() and receive(), a spec without state, like "qint:bits=8"."""
+    compressor: a spec without state, like "preset:lean". It is for the sums and averages of all_reduce() and
+        reduce_scatter(), for all_gather() without counts, and for send() and receive(). With "none" a call is exact.
+        Without it, TERSUM_SUM_COMPRESSOR decides for sums and averages of 64 KiB or more between hosts.
+    detached: True lets a compressed sum of GPU memory return its Work at once. The stream then does not wait for it."""
 
     _handle = None
+    _compressor = None  # of the calls that name none
 
     def __init__(self, **settings):
         handle = ctypes.c_void_p()
@@ -180,6 +184,7 @@ class Communicator:
         if not handle:
             return None
         group = Communicator.__new__(Communicator)
+        group._compressor = self._compressor
         group._own(handle)
         return group
 
@@ -244,6 +249,8 @@ class Communicator:
 
     def _start(self, name, result, arrays, options, *arguments):
         async_op = options.pop("async_op", False)
+        options["compressor"] = options.get("compressor") or self._compressor
+        options["detached"] = options.get("detached") or not async_op  # Work.wait() hears Ctrl-C
         settings = _call_options(any(array.on_device for array in arrays), **options)
         handle = ctypes.c_void_p()
         try:
@@ -251,6 +258,12 @@ class Communicator:
         finally:  # the arrays must stay alive even if a signal handler raises
             work = Work(handle, result, arrays if handle else ())
         return work if async_op else work.wait()
+
+
+class ExactCommunicator(Communicator):
+    """A Communicator for Tersum's own calls. TERSUM_SUM_COMPRESSOR reaches neither it nor the groups that it makes."""
+
+    _compressor = "none"
 
 
 class DeltaGather:
@@ -339,12 +352,12 @@ def vote_on_shards(gather, sent, shards, stream, if_changed, voters, votes):
 
 
 def _call_options(on_device, timeout=None, stream=None, pre_scale=1.0, post_scale=1.0, tag=0, may_spoil=False,
-                  compressor=None):
+                  compressor=None, detached=False):
     milliseconds = 0 if timeout is None else max(1, round(1000 * timeout))
     if on_device and not stream:
         stream = LEGACY_STREAM
     return CallOptions(ctypes.sizeof(CallOptions), pre_scale, post_scale, milliseconds, stream, 0, tag, bool(may_spoil),
-                       compressor.encode() if compressor else None)
+                       compressor.encode() if compressor else None, bool(detached))
 
 
 def _same_count(source, target, source_times, target_times):

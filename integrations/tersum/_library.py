@@ -60,7 +60,7 @@ class CallOptions(ctypes.Structure):
 
     _fields_ = [("size", c_size_t), ("pre_scale", c_double), ("post_scale", c_double), ("timeout_ms", c_int64),
                 ("stream", c_void_p), ("stream_ordered", c_int), ("tag", c_int), ("may_spoil", c_int),
-                ("compressor", c_char_p)]
+                ("compressor", c_char_p), ("detached", c_int)]
 
 
 class Gradient(ctypes.Structure):
@@ -133,7 +133,7 @@ class NamedCall(ctypes.Structure):
 
     _fields_ = [("size", c_size_t), ("name", c_char_p), ("kind", c_int), ("tensors", c_void_p), ("count", c_size_t),
                 ("op", c_int), ("root", c_int), ("pre_scale", c_double), ("post_scale", c_double), ("splits", c_void_p),
-                ("priority", c_int), ("remark", c_char_p)]
+                ("priority", c_int), ("remark", c_char_p), ("compressor", c_char_p)]
 
 
 class Parameter(ctypes.Structure):

@@ -403,6 +403,9 @@ NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)
 NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
+# The backend "tersum" uses this one under TERSUM_SUM_COMPRESSOR.
+SYNC_BATCH_NORM = Patch("torch.nn.modules._functions", "SyncBatchNorm.backward", _around)
+
 # The launcher uses these, and BACKWARD.
 EXIT = Patch("sys", "exit", _before)
 AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)

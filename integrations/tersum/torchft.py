@@ -34,13 +34,15 @@ except ModuleNotFoundError as error:
     raise ImportError(f"tersum.torchft needs torchft (pip install torchft): {error}") from error
 
 from . import _torch_private
+from ._communicator import Communicator
 from ._library import InvalidArgument
+from ._unused import is_lossy
 from .torch import _GPUS
 from .torch._backend import end_callbacks_at_exit, extension
-from .torch._compressed import COMPRESSIBLE, compressed_bytes
-from .torch._compressed.all_reduce import CompressedAllReduce
+from .torch._compressed import COMPRESSIBLE, compressed_all_reduce, compressed_bytes
 from .torch._counters import all_reduce_bytes
-from .torch._groups import Pending, _Borrowed
+from .torch._errors import translated
+from .torch._groups import Pending, _Borrowed, exact_sums
 from .torch._rendezvous import meet_anywhere
 
 __all__ = ["ProcessGroupTersum"]
@@ -63,7 +65,7 @@ def _checked(compressor: str | None) -> str | None:
     try:
         compressed_bytes(compressor, torch.empty(1, dtype=torch.float32, device="cpu"))
     except InvalidArgument as error:
-        problem = str(error).partition(", which an all-gather")[0]
+        problem = str(error).partition(", which only a")[0]
         raise InvalidArgument(
             f"{problem}. Under torchft, steps are dropped and replicas change, so use a stateless "
             'compressor: "preset:lean". For compressors with state, use tersum.torch.elastic()'
@@ -124,19 +126,15 @@ def _text_of(error: Exception) -> str:
 class _Quorum:
     """Holds the backend and compressor of one set of replicas, between two calls of configure()."""
 
-    def __init__(self, backend: Any, compressor: str | None, ticket: str) -> None:
-        """Takes over `backend`, and prepares compression if there is a compressor and another rank.
-
-        ticket: the rendezvous token, equal on all ranks. It seeds the compressor's random numbers.
-        """
+    def __init__(self, backend: Any, compresses: bool) -> None:
+        """Takes over `backend`. If it `compresses` and has another rank, that is collective."""
         self.backend: Any = backend  # None once this rank has left
         self.size: int = backend.size()
         self.failure = ""  # not the exception, whose traceback would keep tensors alive
-        self.compressed: CompressedAllReduce | None = None
-        if compressor is not None and self.size > 1:
-            # Each rendezvous has a new token, and so gives a new salt.
-            salt = hashlib.sha256(ticket.encode()).hexdigest()[:12]
-            self.compressed = CompressedAllReduce(_Borrowed(backend), compressor, salt)
+        self.compressed: Communicator | None = None  # It counts the bytes of compressed calls.
+        if compresses and self.size > 1:
+            with translated():
+                self.compressed = _Borrowed(backend).split(0)
 
     def fail(self, error: Exception) -> None:
         """Records the error's text unless one is recorded, and aborts the calls of all ranks.
@@ -146,8 +144,12 @@ class _Quorum:
         self.failure = self.failure or _text_of(error)
         if (backend := self.backend) is not None:
             backend.abort()
-        if self.compressed is not None:
-            self.compressed.close()
+        self.abort_compressed()
+
+    def abort_compressed(self) -> None:
+        """Fails the compressed all-reduces of all ranks, pending and later ones."""
+        if (compressed := self.compressed) is not None:
+            compressed.abort("the process group has been aborted")
 
     def leave(self) -> Any:
         """Gives up the backend and returns it, or returns None if it was given up before.
@@ -155,14 +157,13 @@ class _Quorum:
         Compressed all-reduces that are still pending fail on all ranks. This rank leaves the job
         when the caller shuts the backend down or drops it.
         """
-        if self.compressed is not None:
-            self.compressed.close()
+        self.compressed = None  # It is not closed, since another thread may be starting a call.
         backend, self.backend = self.backend, None
         return backend
 
     def sent_bytes(self) -> int:
-        """Returns the bytes that this rank has sent in compressed calls."""
-        return 0 if self.compressed is None else self.compressed.sent_bytes()
+        """Returns the bytes that this rank has sent in compressed calls, until it leaves."""
+        return 0 if (compressed := self.compressed) is None else int(compressed.sent_bytes)
 
 
 class _Work(dist.Work):
@@ -276,8 +277,11 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         seconds = self._timeout.total_seconds()
         name = f"torchft-{self._group_rank or 0}"
         settings = meet_anywhere(store, rank, world_size, seconds, name)
+        # Each rendezvous has a new token, so its replicas draw new random numbers.
+        digest = hashlib.sha256(settings.get("TERSUM_TICKET", "").encode()).hexdigest()
+        settings["TERSUM_SEED"] = str(int(digest[:12], 16))
         backend = extension.Backend.standalone(settings, rank, world_size, seconds, name)
-        self._quorum = _Quorum(backend, self._compressor, settings.get("TERSUM_TICKET", ""))
+        self._quorum = _Quorum(backend, self._compressor is not None)
         self._was_aborted = False
         devices = [torch.device(one) for one in ("cpu", *_GPUS)]
         return _torch_private.process_group_of(backend, store, devices)
@@ -286,7 +290,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         """Starts an in-place all-reduce, and returns its Work. `opts` is or holds the ReduceOp.
 
         With a compressor, a sum or average of one large tensor that looks like a gradient is
-        compressed. The first such call of each size blocks until all replicas have made it.
+        compressed. On a GPU, the first such call may block until all replicas have made it.
 
         A call from torchft's DDP hook blocks until it has ended, and reports a failure through
         errored(). Raises DistBackendError if the group is not configured, except in that hook after
@@ -318,12 +322,17 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         dense = all_reduce_bytes(sum(one.numel() * one.itemsize for one in listed), quorum.size)
         operator = getattr(options, "reduceOp", options)  # `options` may be the ReduceOp itself
         sums, averages = operator == dist.ReduceOp.SUM, operator == dist.ReduceOp.AVG
-        if quorum.compressed is None or not (sums or averages) or not self._are_gradients(listed):
-            work: dist.Work = super().allreduce(tensors, options)
+        compressed, spec = quorum.compressed, self._compressor
+        is_asked = compressed is not None or is_lossy("TERSUM_SUM_COMPRESSOR")
+        are_gradients = is_asked and (sums or averages) and self._are_gradients(listed)
+        if compressed is None or spec is None or not are_gradients:
+            with contextlib.nullcontext() if are_gradients or not is_asked else exact_sums():
+                work: dist.Work = super().allreduce(tensors, options)
             self._counters.update(bypassed_calls=1, bypassed_bytes=round(dense))
         else:
+            op = "sum" if sums else "average"
             try:
-                pending = quorum.compressed.start(listed[0], sums)
+                pending = compressed_all_reduce(compressed, listed[0], op, spec)
             except Exception as error:
                 quorum.fail(error)
                 raise
@@ -393,9 +402,8 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         quorum, self._quorum = self._quorum, None
         if quorum is None:
             return None
-        backend = quorum.leave()
         self._counters.update(sent_bytes=quorum.sent_bytes())
-        return backend
+        return quorum.leave()
 
     def abort(self, errored: bool = True) -> None:
         """Aborts the pending calls on all ranks, and disconnects until the next configure().
@@ -404,6 +412,8 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         """
         self._was_aborted = True
         super().abort(errored)
+        if (quorum := self._quorum) is not None:
+            quorum.abort_compressed()
         self._leave()
 
     def shutdown(self) -> None:

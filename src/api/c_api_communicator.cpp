@@ -28,6 +28,7 @@ CallOptions options_of(const tersum_call_options_t* options) {
   result.stream_ordered = given.stream_ordered != 0;
   result.tag = given.tag;
   result.may_spoil = given.may_spoil != 0;
+  result.detached = given.detached != 0;
   if (given.compressor != nullptr) result.compressor = given.compressor;
   return result;
 }

@@ -94,7 +94,8 @@ class Epochs {
       if (launcher_.is_alone()) deadline_ = Clock::now() + timeout;
     }
     has_begun_ = true;
-    return std::exchange(crew_.communicator(), {});
+    // It is the program's from now on, so TERSUM_SUM_COMPRESSOR reaches it.
+    return Communicator(std::exchange(crew_.communicator(), {}).state(), false);
   }
 
   /// Null if it has to try again.

@@ -1,5 +1,6 @@
 // C interface: collectives that meet by name.
 #include <algorithm>
+#include <cstddef>
 #include <memory>
 
 #include "src/api/c_api.hpp"
@@ -21,7 +22,8 @@ static_assert(TERSUM_NAMED_ALL_REDUCE == static_cast<int>(NamedKind::AllReduce) 
               TERSUM_NAMED_BARRIER == static_cast<int>(NamedKind::Barrier));
 
 NamedCall call_of(const tersum_named_call_t& given, std::size_t ranks) {
-  const auto call = versioned(given, tersum_named_call_t{}, sizeof(tersum_named_call_t), "call");
+  const auto call =
+      versioned(given, tersum_named_call_t{}, offsetof(tersum_named_call_t, compressor), "call");
   if (call.kind < 0 || call.kind > TERSUM_NAMED_BARRIER)
     throw Error(Code::InvalidArgument, "unknown kind " + std::to_string(call.kind));
   NamedCall result;
@@ -33,6 +35,7 @@ NamedCall call_of(const tersum_named_call_t& given, std::size_t ranks) {
   result.post_scale = call.post_scale != 0 ? call.post_scale : 1;
   result.priority = call.priority;
   if (call.remark != nullptr) result.remark = call.remark;
+  if (call.compressor != nullptr) result.compressor = call.compressor;
   if (call.splits != nullptr) result.splits.assign(call.splits, call.splits + ranks);
   for (std::size_t i = 0; i < call.count; ++i) {
     const tersum_named_tensor_t& tensor = (&required(call.tensors, "call.tensors"))[i];

@@ -8,6 +8,7 @@
 #include "src/collectives/collective_call.hpp"
 #include "src/collectives/reduce.hpp"
 #include "src/session/session.hpp"
+#include "src/sums/sum_calls.hpp"
 
 namespace tersum {
 namespace {
@@ -105,12 +106,11 @@ std::size_t sum(const std::vector<std::size_t>& counts) {
 }
 
 runtime::Coding coding_of(CallKind kind, DType dtype, const std::string& spec) {
-  if (kind == CallKind::AllGather || kind == CallKind::PointToPoint)
+  const bool sums = runtime::reduces(kind) && kind != CallKind::Reduce;
+  if (spec.empty() || spec == "none") return {};
+  if (sums || kind == CallKind::AllGather || kind == CallKind::PointToPoint)
     return runtime::Coding::of(spec, dtype);
-  if (!spec.empty() && spec != "none")
-    refuse(kind,
-           "only all_gather() and messages take a compressor; GradientExchange compresses sums");
-  return {};
+  refuse(kind, "only all_reduce(), reduce_scatter(), all_gather() and messages take a compressor");
 }
 
 CollectiveCall make_call(CallKind kind, const void* input, void* output, std::size_t count,
@@ -127,7 +127,8 @@ CollectiveCall make_call(CallKind kind, const void* input, void* output, std::si
           .coding = coding_of(kind, dtype, options.compressor),
           .timeout = options.timeout,
           .stream = options.stream,
-          .stream_ordered = options.stream_ordered};
+          .stream_ordered = options.stream_ordered,
+          .detached = options.detached};
 }
 
 /// GPUs know the dtypes up to bool and the operators up to product. Wider unsigned numbers move, and
@@ -175,6 +176,7 @@ bool is_small(const CollectiveCall& call) {
 }
 
 std::shared_ptr<WorkState> start_on_host(CommunicatorState& state, CollectiveCall& call) {
+  if (call.is_compressed_sum()) return start_compressed_sum(state, std::move(call));
   const auto timeout =
       call.timeout.count() > 0 ? call.timeout : state.session->timeout_of(*state.group);
   auto& engine = state.session->engine();
@@ -206,6 +208,7 @@ std::shared_ptr<WorkState> start_on_host(CommunicatorState& state, CollectiveCal
 /// Starts a checked call where its tensors are.
 Work start(CommunicatorState& state, CollectiveCall& call, bool on_device) {
   prepare(state, call, on_device);
+  if (call.kind != CallKind::PointToPoint) call.draw = state.calls++;
   if (!on_device) return Work(start_on_host(state, call));
   auto& way = state.device_for(call);
   return Work(call.kind == CallKind::PointToPoint ? way.send_receive({&call, 1}) : way.start(call));
@@ -297,6 +300,7 @@ Work Communicator::all_reduce(const void* input, void* output, std::size_t count
   const Checks check{call, state};
   check.reduces();
   check.tensors();
+  choose_compressor(state, call, !is_exact_ && options.compressor.empty());
   return start(state, call, count > 0 && check.device(input, output));
 }
 
@@ -308,6 +312,7 @@ Work Communicator::reduce_scatter(const void* input, void* output, std::size_t c
   const Checks check{call, state};
   check.reduces();
   check.tensors();
+  choose_compressor(state, call, !is_exact_ && options.compressor.empty());
   return start(state, call, count > 0 && check.device(input, output));
 }
 
@@ -323,6 +328,7 @@ Work Communicator::reduce_scatter_v(const void* input, void* output,
   check.memory("output", output, own);
   call.receive_counts.assign(counts.begin(), counts.end());
   call.count = sum(call.receive_counts);
+  choose_compressor(state, call, !is_exact_ && options.compressor.empty());
   return start(state, call, call.count > 0 && check.device(input, own > 0 ? output : nullptr));
 }
 

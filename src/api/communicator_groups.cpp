@@ -66,9 +66,11 @@ Communicator Communicator::split(int color, int key) try {
                 "this Communicator is empty: get one from connect() or split()");
   state_->session->require_usable();
   runtime::Engine::require_may_block("split()");
+  ++state_->calls;  // as a rank does that makes another call in its place
   auto group = runtime::split_group(*state_->session, state_->group, color, key);
   if (!group) return {};
-  return Communicator(std::make_shared<CommunicatorState>(state_->session, std::move(group)));
+  return Communicator(std::make_shared<CommunicatorState>(state_->session, std::move(group)),
+                      is_exact_);
 } catch (...) {
   rethrow_as_error("split");
 }
@@ -107,8 +109,9 @@ Communicator Communicator::create_group(std::span<const int> ranks,
       std::make_shared<runtime::Group>(runtime::Engine::meeting_id(digest),
                                        static_cast<int>(own - members.begin()), members));
   meeting.group->inherit_timeout(state_->group);
-  return Communicator(std::make_shared<CommunicatorState>(
-      state_->session, runtime::split_group(session, meeting.group, 0, 0, options.timeout)));
+  auto group = runtime::split_group(session, meeting.group, 0, 0, options.timeout);
+  return Communicator(std::make_shared<CommunicatorState>(state_->session, std::move(group)),
+                      is_exact_);
 } catch (...) {
   rethrow_as_error("create_group");
 }

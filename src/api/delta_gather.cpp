@@ -156,7 +156,7 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
 
 DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
                          int local_ranks, DeltaPlace place, std::size_t round_bytes) try
-    : communicator_(Communicator(communicator).split(0)) {
+    : communicator_(Communicator(communicator.state()).split(0)) {
   const CommunicatorState& state = *communicator_.state();
   const std::uint64_t room =
       budget_of(state, local_ranks, place, ranks_of_machine(communicator), 0);

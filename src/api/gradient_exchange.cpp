@@ -38,6 +38,7 @@ GradientExchange::GradientExchange(Communicator communicator, std::vector<Gradie
     throw Error(Code::InvalidState, "a gradient exchange needs a connected communicator");
   runtime::Engine::require_may_block("a new gradient exchange");
   communicator.state()->session->require_usable();
+  communicator = Communicator(communicator.state());  // which is exact
   exchange_ = std::make_shared<CurrentExchange>(communicator, gradients, options);
   warn_if_auto_is_ignored(communicator, gradients, options);
 } catch (...) {

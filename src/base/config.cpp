@@ -15,6 +15,7 @@
 #include <string_view>
 
 #include "compressors/plugins.hpp"
+#include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "src/base/launcher_board.hpp"
 #include "src/base/log.hpp"
@@ -115,6 +116,9 @@ const std::vector<SettingRow>& table() {
        "Compressor of all gradients that no rule names"},
       {"TERSUM_COMPRESSOR_RULES", Kind::Rules, &Config::compressor_rules, true, 0, kRulesLength, {},
        "Compressors by gradient name; the first pattern that matches wins"},
+      {"TERSUM_SUM_COMPRESSOR", Kind::Spec, &Config::sum_compressor, true, 1, kTextLength, {},
+       "Compressor without state for the program's own all-reduces and reduce-scatters between hosts: "
+       "sums and averages of fp32, bf16 and fp16 from 64 KiB on"},
       {"TERSUM_COMPRESS_MIN_BYTES", Kind::Bytes, &Config::compress_min_bytes, true, 0, 1024 * kGiB,
        {}, "Smaller gradients are not compressed unless their own spec says so"},
       {"TERSUM_BUCKET_BYTES", Kind::Bytes, &Config::bucket_bytes, true, 1, 1024 * kGiB, {},
@@ -206,7 +210,7 @@ bool is_first_on_its_host(const Config& config) {
   }
 }
 
-/// What is wrong between members that are right one by one.
+/// What is wrong although each member is right for its kind.
 std::vector<std::string> contradictions(const Config& config) {
   std::vector<std::string> problems;
   const auto check = [&](const char* rank_name, int rank, const char* size_name, int size) {
@@ -222,6 +226,10 @@ std::vector<std::string> contradictions(const Config& config) {
     problems.push_back("TERSUM_LOCAL_SIZE=" + std::to_string(config.local_size) +
                        ": must not exceed TERSUM_SIZE=" + std::to_string(config.size));
   }
+  if (const auto why = compressors::state_of(*make_compressor(config.sum_compressor)); !why.empty())
+    problems.push_back("TERSUM_SUM_COMPRESSOR=" + config.sum_compressor + ": it " + why +
+                       ", which only a GradientExchange can do. Give it to TERSUM_COMPRESSOR, or "
+                       "use a method without state, such as preset:lean");
   return problems;
 }
 

@@ -52,8 +52,13 @@ Signature signature_of(const CollectiveCall& call) noexcept {
   if (reduces(call.kind))
     signature.detail = mix(mix(signature.detail, std::bit_cast<std::uint64_t>(call.pre_scale)),
                            std::bit_cast<std::uint64_t>(call.post_scale));
-  if (call.coding) signature.detail = call.coding.digest;
   signature.step = call.on_device ? kDeviceMemory : 0;
+  if (call.is_compressed_sum()) {
+    signature.detail = mix(signature.detail, call.draw);
+    signature.step |= call.coding.digest << kCompressorShift;
+  } else if (call.coding) {
+    signature.detail = call.coding.digest;
+  }
   return signature;
 }
 

@@ -37,12 +37,16 @@ struct CollectiveCall {
   /// AllGatherV, AllToAllV: what comes from each rank. ReduceScatterV: what each rank gets.
   std::vector<std::size_t> receive_counts{};
   std::vector<std::size_t> send_counts{};  ///< AllToAllV: what goes to each rank
-  Coding coding{};                         ///< AllGather, PointToPoint: their compressor, if any
+  Coding coding{};                         ///< its compressor, if any
   std::size_t first = 0;                   ///< of a slice: as CodedRun::first
+  std::uint64_t draw = 0;                  ///< of a compressed sum: picks its random numbers
 
   std::chrono::milliseconds timeout{0};  ///< 0: TERSUM_TIMEOUT_MS. Peer memory has its own
   Stream stream{};
   bool stream_ordered = false;  ///< CallOptions::stream_ordered
+  bool detached = false;        ///< CallOptions::detached
+
+  bool is_compressed_sum() const noexcept { return coding && reduces(kind); }
 };
 
 /// Bytes of one element of the input.
@@ -51,7 +55,7 @@ std::size_t input_element_bytes(const CollectiveCall& call) noexcept;
 /// What has to agree on all ranks.
 Signature signature_of(const CollectiveCall& call) noexcept;
 
-/// Carries the call out between tensors in host memory.
+/// Carries the call out between tensors in host memory. Compressed sums are in src/sums.
 Task<> run_on_host(Operation& op, const CollectiveCall& call);
 
 /// Elements of a tensor.

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "compressors/kernels/convert.hpp"
+#include "compressors/rules.hpp"
 #include "compressors/wire/hash.hpp"
 #include "src/collectives/collectives.hpp"
 
@@ -25,18 +26,6 @@ constexpr std::size_t padded_payload(std::size_t bytes) noexcept {
 
 [[noreturn]] void refuse_spec(std::string_view spec, const std::string& why) {
   throw Error(Code::InvalidArgument, "compressor \"" + std::string(spec) + "\" " + why);
-}
-
-void require_stateless(std::string_view spec, const Compressor& compressor) {
-  const std::string remedy =
-      ", which an all-gather or a message cannot do. Use a method without state, such as "
-      "\"qint:bits=8\" or \"qint:bits=4,block=64\"";
-  const CompressorTraits& traits = compressor.traits();
-  if (traits.aggregation == Aggregation::Rounds)
-    refuse_spec(spec, "needs several rounds between all ranks" + remedy);
-  if (traits.dense_steps > 0) refuse_spec(spec, "counts the steps of a warm-up" + remedy);
-  if (compressor.make_state(1) != nullptr)
-    refuse_spec(spec, "keeps error feedback from step to step" + remedy);
 }
 
 /// True for methods that choose elements without looking at them, and so could drop a NaN.
@@ -106,15 +95,19 @@ Coding Coding::of(std::string_view spec, DType dtype) {
   auto compressor = make_compressor(spec);
   const std::string canonical = compressor->spec();
   if (canonical == "none") return {};
-  require_stateless(spec, *compressor);
-  if (dtype != DType::Float32 && dtype != DType::BFloat16 && dtype != DType::Float16)
+  if (const std::string why = compressors::state_of(*compressor); !why.empty())
+    refuse_spec(spec, why +
+                          ", which only a GradientExchange can do. Use a method without state, "
+                          "such as \"preset:lean\" or \"qint:bits=8\"");
+  if (!compressors::compressible(dtype))
     refuse_spec(spec, "takes fp32, bf16 and fp16, not " + std::string(to_string(dtype)) +
                           ": leave the compressor out");
   const std::size_t block = std::max<std::size_t>(1, compressor->traits().block_count);
   return {.compressor = std::move(compressor),
           .dtype = dtype,
           .digest = compressors::key_hash(canonical) | 1U,
-          .piece = std::max(block, kCodedPiece / block * block)};
+          .piece = std::max(block, kCodedPiece / block * block),
+          .spec = std::string(spec)};
 }
 
 void Coding::limit_piece(std::size_t most) {

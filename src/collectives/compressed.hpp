@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <memory>
 #include <span>
+#include <string>
 #include <string_view>
 
 #include "src/engine/operation.hpp"
@@ -24,6 +25,7 @@ struct Coding {
   std::uint64_t digest = 0;  ///< of the spec with all parameters; 0 without a compressor
   std::size_t piece = 0;     ///< elements of one payload
   std::uint64_t seed = 0;
+  std::string spec{};  ///< as it was given
 
   /// Of `spec`; without a compressor for "" and "none". Error InvalidArgument for a spec that
   /// keeps state or has rounds, and for a dtype other than fp32, bf16 and fp16.

@@ -70,5 +70,8 @@ std::shared_ptr<DeviceCollectives> open_device_messages(CommunicatorState& commu
 /// A way for collectives with a compressor, through host memory. Collective.
 std::shared_ptr<DeviceCollectives> open_device_compressed(CommunicatorState& communicator);
 
+/// A way for compressed sums, which the GPU encodes. Collective. It is in src/sums.
+std::shared_ptr<DeviceCollectives> open_device_sums(CommunicatorState& communicator);
+
 }  // namespace runtime
 }  // namespace tersum

@@ -43,7 +43,7 @@ Team::Team(Communicator ranks, const Config& config) {
   ticket.resize(kTextBytes);
   ranks.broadcast(ticket.data(), kTextBytes, DType::UInt8, 0).wait();
   own.ticket = ticket.substr(0, ticket.find('\0'));
-  communicator_ = Communicator::connect(own);
+  communicator_ = Communicator(Communicator::connect(own).state());
   rank_ = static_cast<std::size_t>(own.rank);
   size_ = static_cast<std::size_t>(own.size);
   ballots_.resize(size_);

@@ -356,17 +356,18 @@ void Engine::activate(std::shared_ptr<Operation> operation) {
   if (started.undecided_) return;
   stalls_->on_start(started);
   if (NvtxRange::is_recorded()) started.range_.begin(started.described());
-  started.drive();
-  if (auto it = tables_.early.find(started.key_); it != tables_.early.end()) {
-    const auto arrivals = std::move(it->second);
-    tables_.early.erase(it);
-    for (const EarlyMessage& early : arrivals) {
-      const int member = started.group().index_of(early.peer);
-      if (member < 0 || early.signature == started.signature_) continue;
-      failures_->mismatch(started, member, early.signature);
-      break;
-    }
+  std::optional<EarlyMessage> other;
+  if (const auto arrivals = tables_.early.extract(started.key_); !arrivals.empty()) {
+    const auto found = std::ranges::find_if(arrivals.mapped(), [&](const EarlyMessage& early) {
+      return started.group().index_of(early.peer) >= 0 && early.signature != started.signature_;
+    });
+    if (found != arrivals.mapped().end()) other = *found;
   }
+  // Until that peer has failed it, it must not take the peer's messages for its own.
+  if (other && FailurePropagator::lacks_spec(started.signature_, other->signature))
+    forget(started.key_);
+  started.drive();
+  if (other) failures_->mismatch(started, started.group().index_of(other->peer), other->signature);
 }
 
 /// Called when nothing of the operation is in use any more: its Work completes.

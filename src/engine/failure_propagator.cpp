@@ -16,6 +16,9 @@ namespace {
 constexpr auto kVerdictGrace =
     std::chrono::milliseconds(150);  // for rank 0 to name the first cause
 
+/// In a Mismatch, it stands for the spec of the rank that gets the notice.
+constexpr std::string_view kYourSpec = "<your spec>";
+
 }  // namespace
 
 FailurePropagator::FailurePropagator(Engine& engine, const Tables& tables,
@@ -187,13 +190,31 @@ Status FailurePropagator::has_left(const Group& group, const transport::Key& key
   return {Code::PeerLost, "rank " + std::to_string(rank) + " has left the job", {}, rank};
 }
 
+bool FailurePropagator::lacks_spec(const Signature& mine, const Signature& theirs) noexcept {
+  return theirs.sum_compressor() != 0 && theirs.sum_compressor() != mine.sum_compressor();
+}
+
 void FailurePropagator::mismatch(Operation& operation, int peer, const Signature& theirs) {
   const Group& group = operation.group();
   const int mine = group.world(), other = group.world(peer);
-  const std::string text = group.rank() < peer
-                               ? describe_difference(mine, operation.signature_, other, theirs)
-                               : describe_difference(other, theirs, mine, operation.signature_);
-  fail_operation(operation.group(), operation.key_, Status(Code::Mismatch, text), true);
+  const Signature& own = operation.signature_;
+  const Status status(
+      Code::Mismatch,
+      group.rank() < peer
+          ? describe_difference(mine, own, other, theirs, operation.compressor, kYourSpec)
+          : describe_difference(other, theirs, mine, own, kYourSpec, operation.compressor));
+  if (!lacks_spec(own, theirs))
+    return fail_operation(operation.group(), operation.key_, status, true);
+  send_notice(engine_.transport(), other, operation.key_, kFailureHop, notice_note(status, false),
+              notice_text(status));
+}
+
+void FailurePropagator::complete_mismatch(Group& group, const transport::Key& key,
+                                          std::string text) {
+  const auto slices = of_operation(tables_.active, group.id(), key.operation);
+  text.replace(text.find(kYourSpec), kYourSpec.size(),
+               slices.empty() ? "?" : slices.front().second->compressor);
+  fail_operation(group, key, Status(Code::Mismatch, text), true);
 }
 
 // ---- notices ----
@@ -227,6 +248,9 @@ void FailurePropagator::apply_notice(const transport::Key& key, const Status& st
   auto group = it->second;
   if (key.operation == kWholeGroup) {
     fail_group(*group, status, false);
+  } else if (status.code() == Code::Mismatch &&
+             status.message().find(kYourSpec) != std::string::npos) {
+    complete_mismatch(*group, key, status.message());
   } else {
     fail_operation(*group, key, status, false);
   }

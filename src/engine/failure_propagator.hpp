@@ -30,8 +30,11 @@ class FailurePropagator {
   void fail_group(Group& group, const Status& status, bool tell_others);
   /// Fails all groups, also those that are added later. The first cause stays.
   void fail_job(const Status& cause);
-  /// The group's member `peer` makes another call than `operation`.
+  /// The group's member `peer` makes another call than `operation`. If this rank lacks the peer's
+  /// spec, the peer completes the message and fails the operation, a round trip later.
   void mismatch(Operation& operation, int peer, const Signature& theirs);
+  /// Returns whether `theirs` is a sum with a compressor that `mine` has not.
+  static bool lacks_spec(const Signature& mine, const Signature& theirs) noexcept;
   /// The rank that `cause` names seems dead or hung.
   void lose_peer(const Status& cause);
 
@@ -74,6 +77,7 @@ class FailurePropagator {
   void miss_peer(std::shared_ptr<Group> group, const transport::Key& key, int rank);
   void confirm_suspicion();
   void apply_notice(const transport::Key& key, const Status& status);
+  void complete_mismatch(Group& group, const transport::Key& key, std::string text);
   void tell(const Group& group, const transport::Key& key, const Status& status);
 
   Engine& engine_;

@@ -236,6 +236,9 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// What timelines call it, if not by its name.
   std::string trace_label;
 
+  /// Of a compressed sum: its spec, which a Mismatch names.
+  std::string compressor;
+
   /// If set, the time for which the body waits for messages is added to it.
   Clock::duration* message_time = nullptr;
 

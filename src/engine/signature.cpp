@@ -85,6 +85,10 @@ Signature Signature::from_note(const std::array<std::uint64_t, 4>& note) noexcep
           note[3]};
 }
 
+std::uint64_t Signature::sum_compressor() const noexcept {
+  return reduces(kind) ? step >> kCompressorShift : 0;
+}
+
 std::string Signature::describe() const {
   std::string text = to_string(kind);
   if (kind == CallKind::Barrier || kind == CallKind::Split) return text;
@@ -94,20 +98,28 @@ std::string Signature::describe() const {
   if (root >= 0) text += ", root " + std::to_string(root);
   if (kind == CallKind::ExchangeSlice)
     text += ", step " + std::to_string(step);
-  else if (step == kDeviceMemory)
+  else if (step % (1U << kCompressorShift) == kDeviceMemory)
     text += ", in device memory";
   else if (step == kOfChanges)
     text += ", by its changes";
   return text;
 }
 
-std::string describe_difference(int rank_a, const Signature& a, int rank_b, const Signature& b) {
-  std::string text = "rank " + std::to_string(rank_a) + " called " + a.describe() + "; rank " +
-                     std::to_string(rank_b) + " called " + b.describe();
+std::string describe_difference(int rank_a, const Signature& a, int rank_b, const Signature& b,
+                                std::string_view spec_a, std::string_view spec_b) {
+  const bool specs_differ = a.sum_compressor() != b.sum_compressor();
+  const auto view = [&](int rank, const Signature& call, std::string_view spec) {
+    std::string text = "rank " + std::to_string(rank) + " called " + call.describe();
+    if (!specs_differ || !reduces(call.kind)) return text;
+    return text.append(", with the compressor \"")
+        .append(call.sum_compressor() == 0 ? "none" : spec)
+        .append("\"");
+  };
+  std::string text = view(rank_a, a, spec_a) + "; " + view(rank_b, b, spec_b);
   if (a.describe() == b.describe())
     text += a.kind == CallKind::ExchangeSlice ? " (the plans differ)"
             : a.step == kOfChanges            ? " (the keys differ)"
-            : is_compressed(a)                ? " (the compressors differ)"
+            : is_compressed(a) || specs_differ ? " (the compressors differ)"
                                               : " (scales or per-rank counts differ)";
   return text;
 }

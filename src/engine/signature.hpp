@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <span>
 #include <string>
+#include <string_view>
 
 #include "tersum/types.hpp"
 
@@ -36,6 +37,8 @@ bool reduces(CallKind kind) noexcept;
 inline constexpr std::uint64_t kDeviceMemory = 1;
 /// That of an all-gather that sends changes. Its detail is the digest of its key.
 inline constexpr std::uint64_t kOfChanges = 2;
+/// That of a compressed sum has the digest of its compressor from this bit on.
+inline constexpr int kCompressorShift = 8;
 
 /// The parts of a call that must agree on all ranks of its group.
 struct Signature {
@@ -53,12 +56,17 @@ struct Signature {
   std::array<std::uint64_t, 4> to_note() const noexcept;
   static Signature from_note(const std::array<std::uint64_t, 4>& note) noexcept;
 
+  /// Of a compressed sum, a digest of its compressor. Otherwise 0.
+  std::uint64_t sum_compressor() const noexcept;
+
   /// "all_reduce of 1024 fp32, sum".
   std::string describe() const;
 };
 
-/// Both views: "rank 0 called all_reduce of 10 fp32, sum; rank 2 called barrier".
-std::string describe_difference(int rank_a, const Signature& a, int rank_b, const Signature& b);
+/// Both views: "rank 0 called all_reduce of 10 fp32, sum; rank 2 called barrier". The specs are
+/// those of compressed sums.
+std::string describe_difference(int rank_a, const Signature& a, int rank_b, const Signature& b,
+                                std::string_view spec_a = {}, std::string_view spec_b = {});
 
 /// 64-bit mixing of values into `seed`, for Signature::detail.
 std::uint64_t mix(std::uint64_t seed, std::uint64_t value) noexcept;

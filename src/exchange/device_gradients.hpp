@@ -16,6 +16,14 @@ class Session;
 
 namespace runtime {
 
+/// Where a slice that is exchanged as scaled fp32 values comes from and goes to.
+struct ScaledEnds {
+  const void* input = nullptr;
+  void* output = nullptr;  ///< null on a rank that gets no result
+  DType dtype = DType::Float32;
+  float divisor_before = 1, divisor_after = 1;
+};
+
 /// Device compressors and their states, of one exchange on one device.
 /// Compression happens on the device, before bytes leave it. Between GPUs of one host slices go
 /// from memory to memory, otherwise as messages through pinned host memory.
@@ -71,6 +79,15 @@ class DeviceGradients {
   virtual void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
                        std::span<const std::shared_ptr<const SliceJob>> warmup,
                        std::size_t credit_bytes) = 0;
+
+  // These three are for compressed sums, which have no plan. They ask no other rank.
+  /// Makes `job`, whose compressors keep no state and outlive this, one of this device. Any thread.
+  virtual void adopt(SliceJob& job) = 0;
+  /// Takes memory as prepare() does, also while slices run. `is_scaled`: for exchange_scaled().
+  virtual void reserve(std::span<const std::shared_ptr<const SliceJob>> jobs,
+                       std::size_t credit_bytes, bool is_scaled) = 0;
+  /// Exchanges a job of fp32 whose parts have no memory, between `ends`. [engine]
+  virtual Task<> exchange_scaled(Operation& op, const SliceJob& job, const ScaledEnds& ends) = 0;
 
   /// Combines one slice over all ranks. [engine]
   virtual Task<> exchange(Operation& op, const SliceJob& job) = 0;

@@ -73,13 +73,6 @@ void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken)
   taken += gradient.bytes();
 }
 
-runtime::HostLayout layout_of(const CommunicatorState& communicator) {
-  std::vector<int> ids;
-  for (const int member : communicator.group->members())
-    ids.push_back(communicator.session->host_of(member));
-  return {ids, communicator.group->rank()};
-}
-
 bool remembers(const Compressor& compressor) {
   const CompressorTraits& traits = compressor.traits();
   return traits.aggregation == Aggregation::Rounds || traits.dense_steps > 0 ||
@@ -168,7 +161,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
       residuals_by_host(options.residuals_by_host),
       relay_sums(options.relay_sums),
       sums_on_gpus(options.sums_on_gpus),
-      hosts(layout_of(communicator)) {
+      hosts(communicator.session->hosts_of(*communicator.group), communicator.group->rank()) {
   if (op != ReduceOp::Average && op != ReduceOp::Sum)
     throw Error(Code::InvalidArgument,
                 "a gradient exchange averages or sums, not " + std::string(to_string(op)));

@@ -74,7 +74,8 @@ struct SliceJob {
   /// Where hosts differ in size: which rank of each holds the first share, counted round.
   std::size_t first_seat = 0;
 
-  bool lacks_parts = false;  ///< leave_out() has taken some
+  /// It may be smaller than the slice that memory was reserved for, as after leave_out().
+  bool lacks_parts = false;
 
   /// Recompress: from now on each block stays with the rank that adds it up, whichever parts leave
   /// or join the job. A second call changes nothing.

@@ -96,15 +96,16 @@ void NamedState::make_results(Ordered& call) {
   }
 }
 
-/// All-reduces of one dtype go together, unless they are large; everything else goes by itself. All
-/// ranks come to the same runs, in the same order.
+/// All-reduces of one dtype go together, unless they are large or compressed; everything else goes
+/// by itself. All ranks come to the same runs, in the same order.
 std::vector<NamedState::Planned> NamedState::plan(const std::vector<Ordered>& calls) const {
   std::vector<Planned> planned;
   std::vector<std::size_t> fused(kDTypeCount, 0);  // index in `planned` + 1
   for (const Ordered& call : calls) {
     for (std::size_t t = 0; t < call.terms.tensors.size(); ++t) {
       const TensorTerms& terms = call.terms.tensors[t];
-      const bool fuses = (call.terms.kind == NamedKind::AllReduce && terms.bytes() < kLargestFused);
+      const bool fuses = call.terms.kind == NamedKind::AllReduce && !terms.is_compressed &&
+                         terms.bytes() < kLargestFused;
       std::size_t none = 0;
       std::size_t& place = fuses ? fused[static_cast<std::size_t>(terms.dtype)] : none;
       if (place == 0) {
@@ -134,16 +135,28 @@ void NamedState::start(Planned planned, std::shared_ptr<void> whole) {
     ++call->runs;
     call->work->set_stage(Stage::Exchanging);
   }
+  const std::string label = planned.calls.empty() ? "" : planned.calls.front()->terms.name;
+  auto on_end = [self = shared_from_this(), calls = std::move(planned.calls),
+                 whole = std::move(whole)](const Status& status) {
+    for (const PendingCall& call : calls) self->end_part(call, status);
+  };
+  if (planned.run.pieces.front().terms.is_compressed) {
+    const auto sum = std::make_shared<runtime::CompressedSum>(
+        *communicator_->session, group_,
+        compressed_call(planned.run, draws_++,
+                        communicator_->session->timeout_of(*communicator_->group)),
+        sums_);
+    sum->trace_label = label;
+    sum->on_end = std::move(on_end);
+    return sum->start();
+  }
   const auto signature = signature_of(planned.run);
   auto operation = std::make_shared<runtime::Operation>(
       engine(), group_, signature, std::make_shared<WorkState>(),
       communicator_->session->timeout_of(*communicator_->group),
       [run = std::move(planned.run)](runtime::Operation& op) { return run_named(op, run); });
-  operation->trace_label = planned.calls.empty() ? "" : planned.calls.front()->terms.name;
-  operation->on_end = [self = shared_from_this(), calls = std::move(planned.calls),
-                       whole = std::move(whole)](const Status& status) {
-    for (const PendingCall& call : calls) self->end_part(call, status);
-  };
+  operation->trace_label = label;
+  operation->on_end = std::move(on_end);
   engine().start(std::move(operation));
 }
 

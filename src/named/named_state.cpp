@@ -101,6 +101,16 @@ std::shared_ptr<NamedState> NamedState::open(
 std::shared_ptr<NamedWorkState> NamedState::start(NamedCall given) {
   auto call = std::make_shared<Pending>();
   call->terms = terms_of(given, group_->rank(), group_->size());
+  if (Terms& terms = call->terms; given.compressor.empty() && is_sum(terms)) {
+    for (TensorTerms& tensor : terms.tensors) {
+      const std::string_view spec = communicator_->session->sum_choice().spec_for(
+          *group_, tensor.elements(), tensor.dtype, terms.op,
+          terms.kind == NamedKind::AllReduce ? 2 : 1);
+      const auto coding = runtime::Coding::of(spec, tensor.dtype);
+      tensor.is_compressed = static_cast<bool>(coding);
+      if (coding) terms.compressor = coding.compressor->spec();
+    }
+  }
   call->tensors = std::move(given.tensors);
   return hand_over(std::move(call));
 }

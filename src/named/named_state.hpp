@@ -14,6 +14,7 @@
 #include "src/named/coordinator.hpp"
 #include "src/named/run.hpp"
 #include "src/session/session.hpp"
+#include "src/sums/compressed_sum.hpp"
 #include "tersum/named_calls.hpp"
 
 namespace tersum {
@@ -109,6 +110,8 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   PendingCall join_;
   std::unique_ptr<Coordinator> coordinator_;  ///< on the first member
   std::uint64_t runs_ = 0;
+  const std::shared_ptr<runtime::SumQueue> sums_ = std::make_shared<runtime::SumQueue>();
+  std::uint64_t draws_ = 0;  ///< compressed sums so far
   std::chrono::milliseconds match_timeout_{0};
   bool consulting_ = false, watching_ = false, watching_matches_ = false;
   Status failure_;  ///< no more calls

@@ -261,6 +261,27 @@ Signature signature_of(const NamedRun& run) {
   return signature;
 }
 
+CollectiveCall compressed_call(const NamedRun& run, std::uint64_t draw,
+                               std::chrono::milliseconds timeout) {
+  const NamedPiece& piece = run.pieces.front();
+  const bool scatters = run.call.kind == NamedKind::ReduceScatter;
+  CollectiveCall call{.kind = scatters ? CallKind::ReduceScatterV : CallKind::AllReduce,
+                      .input = piece.input,
+                      .output = piece.output,
+                      .count = piece.terms.elements(),
+                      .dtype = piece.terms.dtype,
+                      .op = run.call.op,
+                      .pre_scale = run.call.pre_scale,
+                      .post_scale = run.call.post_scale,
+                      .may_spoil = scatters,  // Its output is the library's own.
+                      .receive_counts = times(piece.rows, piece.terms.row_elements()),
+                      .coding = Coding::of(run.call.compressor, piece.terms.dtype),
+                      .draw = draw,
+                      .timeout = timeout};
+  if (!call.coding) LetterReader::refuse();
+  return call;
+}
+
 Task<> run_named(Operation& op, const NamedRun& run) {
   switch (run.call.kind) {
     case NamedKind::AllReduce:

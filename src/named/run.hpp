@@ -7,7 +7,7 @@
 #include <memory>
 #include <vector>
 
-#include "src/collectives/collectives.hpp"
+#include "src/collectives/collective_call.hpp"
 #include "src/named/terms.hpp"
 
 namespace tersum::runtime {
@@ -35,6 +35,10 @@ struct NamedRun {
 Signature signature_of(const NamedRun& run);
 
 Task<> run_named(Operation& op, const NamedRun& run);
+
+/// For a run whose one piece is compressed: the call of a CompressedSum.
+CollectiveCall compressed_call(const NamedRun& run, std::uint64_t draw,
+                               std::chrono::milliseconds timeout);
 
 /// Sums `data` of all ranks by Adasum, piece by piece; see NamedKind::Adasum. `data` holds accumulators
 /// (fp64 if `wide`, else fp32), one piece after another.

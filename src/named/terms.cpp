@@ -6,6 +6,7 @@
 #include <numeric>
 #include <utility>
 
+#include "src/collectives/compressed.hpp"
 #include "src/collectives/reduce.hpp"
 
 namespace tersum {
@@ -70,6 +71,8 @@ const std::vector<Aspect>& aspects() {
       {"the root", [](const Terms& terms) { return std::to_string(terms.root); }},
       {"pre_scale", [](const Terms& terms) { return scale_text(terms.pre_scale); }},
       {"post_scale", [](const Terms& terms) { return scale_text(terms.post_scale); }},
+      {"the compressor",
+       [](const Terms& terms) { return terms.compressor.empty() ? "none" : terms.compressor; }},
       {"the remark", [](const Terms& terms) { return "\"" + terms.remark + "\""; }},
   };
   return all;
@@ -94,11 +97,12 @@ std::string spread(const std::vector<std::string>& values, const std::vector<int
 bool agree(const Terms& a, const Terms& b) {
   const auto same_shape = [&](const TensorTerms& x, const TensorTerms& y) {
     if (x.dtype != y.dtype || x.shape.size() != y.shape.size()) return false;
+    if (x.is_compressed != y.is_compressed) return false;
     const auto skip = static_cast<std::ptrdiff_t>(is_ragged(a.kind) && !x.shape.empty());
     return std::equal(x.shape.begin() + skip, x.shape.end(), y.shape.begin() + skip);
   };
   return a.kind == b.kind && a.op == b.op && a.root == b.root && a.pre_scale == b.pre_scale &&
-         a.post_scale == b.post_scale && a.remark == b.remark &&
+         a.post_scale == b.post_scale && a.remark == b.remark && a.compressor == b.compressor &&
          std::ranges::equal(a.tensors, b.tensors, same_shape);
 }
 
@@ -162,7 +166,26 @@ void check_tensor(const NamedCall& call, const NamedTensor& tensor, bool is_root
   if (!splits) check_memory("output", tensor.output);
 }
 
+/// Gives the terms the compressor that the call names.
+void take_compressor(const NamedCall& call, Terms& terms,
+                     const std::function<void(const std::string&)>& refuse) {
+  if (call.compressor.empty() || call.compressor == "none") return;
+  if (!is_sum(terms))
+    refuse("a compressor is for the sums and averages of all-reduces and reduce-scatters");
+  for (TensorTerms& tensor : terms.tensors) {
+    const auto coding = runtime::Coding::of(call.compressor, tensor.dtype);
+    if (!coding || tensor.elements() == 0) continue;
+    tensor.is_compressed = true;
+    terms.compressor = coding.compressor->spec();
+  }
+}
+
 }  // namespace
+
+bool is_sum(const Terms& terms) noexcept {
+  return (terms.kind == NamedKind::AllReduce || terms.kind == NamedKind::ReduceScatter) &&
+         (terms.op == ReduceOp::Sum || terms.op == ReduceOp::Average);
+}
 
 std::size_t TensorTerms::elements() const {
   return product(shape);
@@ -208,8 +231,9 @@ Terms terms_of(const NamedCall& call, int rank, int size) {
   }
   if (has_root) terms.root = call.root;
   if (call.kind == NamedKind::AllToAll) terms.splits = splits_of(call, size, refuse);
+  if (reduces(call.kind) && call.kind != NamedKind::Adasum) terms.op = call.op;
+  take_compressor(call, terms, refuse);
   if (!reduces(call.kind)) return terms;
-  if (call.kind != NamedKind::Adasum) terms.op = call.op;
   terms.pre_scale = call.pre_scale;
   terms.post_scale = call.post_scale;
   return terms;
@@ -218,6 +242,7 @@ Terms terms_of(const NamedCall& call, int rank, int size) {
 void write(LetterWriter& letter, const Terms& terms) {
   letter.text(terms.name);
   letter.text(terms.remark);
+  letter.text(terms.compressor);
   letter.number(static_cast<std::uint64_t>(terms.kind));
   letter.number(static_cast<std::uint64_t>(terms.op));
   letter.number(static_cast<std::uint64_t>(terms.root));
@@ -227,6 +252,7 @@ void write(LetterWriter& letter, const Terms& terms) {
   letter.number(terms.tensors.size());
   for (const TensorTerms& tensor : terms.tensors) {
     letter.number(static_cast<std::uint64_t>(tensor.dtype));
+    letter.number(tensor.is_compressed ? 1 : 0);
     letter.number(tensor.shape.size());
     for (const std::size_t length : tensor.shape) letter.number(length);
   }
@@ -238,6 +264,7 @@ Terms read_terms(LetterReader& letter, int size) {
   Terms terms;
   terms.name = letter.text();
   terms.remark = letter.text();
+  terms.compressor = letter.text();
   terms.kind = static_cast<NamedKind>(letter.below(kKinds));
   terms.op = static_cast<ReduceOp>(letter.below(kReduceOpCount));
   terms.root = static_cast<int>(letter.below(static_cast<std::uint64_t>(size)));
@@ -247,9 +274,11 @@ Terms read_terms(LetterReader& letter, int size) {
   terms.tensors.resize(letter.count());
   for (TensorTerms& tensor : terms.tensors) {
     tensor.dtype = static_cast<DType>(letter.below(kDTypeCount));
+    tensor.is_compressed = letter.below(2) == 1;
     tensor.shape.resize(letter.count());
     for (std::size_t& length : tensor.shape) length = letter.number();
     if (!is_possible(tensor.shape)) LetterReader::refuse();
+    if (tensor.is_compressed && (!is_sum(terms) || tensor.elements() == 0)) LetterReader::refuse();
   }
   terms.splits.resize(letter.count());
   for (std::size_t& split : terms.splits) split = letter.number();
@@ -300,7 +329,7 @@ std::string difference(const std::vector<const Terms*>& views, const std::vector
   }
   for (const auto& [name, value] : aspects())
     if (auto text = compare(name, value); !text.empty()) return text;
-  return "ranks disagree about it";
+  return "some ranks name the compressor, and others leave it to TERSUM_SUM_COMPRESSOR";
 }
 
 std::string rank_list(const std::vector<int>& ranks) {

@@ -13,6 +13,7 @@ namespace tersum {
 struct TensorTerms {
   DType dtype = DType::Float32;
   std::vector<std::size_t> shape;
+  bool is_compressed = false;  ///< by the call's compressor
 
   std::size_t rows() const { return shape.empty() ? 1 : shape.front(); }
   std::size_t elements() const;
@@ -32,11 +33,15 @@ struct Terms {
   std::vector<std::size_t> splits;
   int priority = 0;
   std::string remark;
+  std::string compressor;  ///< with all its parameters; empty if no tensor is compressed
 
   std::size_t bytes() const;
 
   friend bool operator==(const Terms&, const Terms&) = default;
 };
+
+/// Returns whether a compressor can serve the call.
+bool is_sum(const Terms& terms) noexcept;
 
 /// "all_reduce".
 std::string_view to_string(NamedKind kind) noexcept;

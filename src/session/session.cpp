@@ -64,7 +64,8 @@ Communicator world_of(const Config& config, int rank, std::unique_ptr<Engine> en
   auto session = std::make_shared<Session>(config, rank, std::move(engine), std::move(trace));
   session->enlist(session);
   auto group = std::make_shared<runtime::Group>(1, rank, members);
-  return Communicator(std::make_shared<CommunicatorState>(std::move(session), std::move(group)));
+  return Communicator(std::make_shared<CommunicatorState>(std::move(session), std::move(group)),
+                      false);
 }
 
 std::shared_ptr<Trace> make_trace(const Config& config, int rank) {
@@ -99,6 +100,7 @@ bool Session::is_ending_here() noexcept {
 }
 
 Session::~Session() {
+  sum_choice_.advise();
   const auto end = [farewell = runtime::Farewell{.after_all = lends_device_memory_}](
                        Engine& engine, const auto& devices) {
     is_ending_one = true;
@@ -128,7 +130,10 @@ Session::~Session() {
 }
 
 void end_with_process(const std::vector<std::shared_ptr<Session>>& sessions) noexcept {
-  for (const auto& session : sessions) session->state_ = Session::State::Ended;
+  for (const auto& session : sessions) {
+    session->state_ = Session::State::Ended;
+    session->sum_choice_.advise();
+  }
   const auto leave = [](const Session& session) {
     session.engine_->leave({.reason = "has left the job: its process has ended",
                             .after_all = session.lends_device_memory_,
@@ -173,6 +178,12 @@ std::string Session::address() const {
       .to_string();
 }
 
+std::vector<int> Session::hosts_of(const runtime::Group& group) const {
+  std::vector<int> hosts;
+  for (const int member : group.members()) hosts.push_back(host_of(member));
+  return hosts;
+}
+
 bool Session::share_a_host(const runtime::Group& group) const {
   const auto& members = group.members();
   return std::ranges::all_of(
@@ -201,10 +212,11 @@ CommunicatorState::~CommunicatorState() {
     process::keep(std::move(messages_));
     process::keep(std::move(compressed_));
     process::keep(std::move(compressed_messages_));
+    process::keep(std::move(sums_));
     return;
   }
-  for (const Way& way :
-       {device_, messages_ == device_ ? nullptr : messages_, compressed_, compressed_messages_})
+  for (const Way& way : {device_, messages_ == device_ ? nullptr : messages_, compressed_,
+                         compressed_messages_, sums_})
     if (way && way->drain()) session->let_go(*way);
   session->engine().submit(runtime::make_command(
       [engine = &session->engine(), id = group->id()] { engine->remove_group(id); }));
@@ -258,6 +270,16 @@ runtime::DeviceCollectives& CommunicatorState::device_messages() {
 }
 
 runtime::DeviceCollectives& CommunicatorState::device_for(const runtime::CollectiveCall& call) {
+  if (call.is_compressed_sum()) {
+    const std::lock_guard lock(mutex_);
+    if (!sums_) {
+      Engine::require_may_block("the first compressed sum on device memory");
+      session->lend_device_memory();
+      sums_ = runtime::open_device_sums(*this);
+      session->keep(sums_);
+    }
+    return *sums_;
+  }
   const bool is_message = call.kind == runtime::CallKind::PointToPoint;
   auto& usual = is_message ? device_messages() : device();
   if (!call.coding || usual.compresses()) return usual;

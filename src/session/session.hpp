@@ -12,11 +12,16 @@
 #include "src/base/trace.hpp"
 #include "src/collectives/device_collectives.hpp"
 #include "src/engine/engine.hpp"
+#include "src/session/sum_choice.hpp"
 #include "tersum/communicator.hpp"
 #include "tersum/config.hpp"
 #include "transport/base/transport.hpp"
 
 namespace tersum {
+
+namespace runtime {
+class SumQueue;
+}
 
 /// Shared by all communicators of one connect(). The last one to go says good-bye to the job,
 /// bounded by TERSUM_SHUTDOWN_TIMEOUT_MS.
@@ -56,6 +61,8 @@ class Session {
   }
   /// This rank's own address on the way to other hosts.
   std::string address() const;
+  /// The number of the host of each rank of `group`.
+  std::vector<int> hosts_of(const runtime::Group& group) const;
   /// True if all ranks of `group` are on one host.
   bool share_a_host(const runtime::Group& group) const;
 
@@ -76,6 +83,8 @@ class Session {
 
   /// For src/device. Null in builds without CUDA.
   const std::shared_ptr<runtime::DevicePools>& device_pools() const noexcept { return pools_; }
+
+  SumChoice& sum_choice() noexcept { return sum_choice_; }
 
   /// Runs `function` on the engine's thread and waits for it.
   void run_on_engine(const std::function<void()>& function) const;
@@ -99,6 +108,7 @@ class Session {
   std::mutex mutex_;
   std::vector<Device> devices_;
   std::shared_ptr<runtime::DevicePools> pools_ = runtime::make_device_pools();
+  SumChoice sum_choice_{*this};
 };
 
 /// For exit(): ends them as their last handles would, all at once, but keeps the objects.
@@ -120,6 +130,12 @@ class CommunicatorState {
   const std::shared_ptr<Session> session;
   const std::shared_ptr<runtime::Group> group;
 
+  /// Collectives so far. Compressed sums draw by this number, which no set-up of GPUs changes.
+  std::atomic<std::uint64_t> calls{0};
+  /// Of its compressed sums in host memory; null before the first. Guarded by `has_sums`.
+  std::shared_ptr<runtime::SumQueue> sums;
+  std::once_flag has_sums;
+
   /// Its way for collectives on GPU memory. The first call opens it, on all ranks, and blocks for
   /// that.
   runtime::DeviceCollectives& device();
@@ -140,6 +156,7 @@ class CommunicatorState {
   std::mutex mutex_;
   Way device_, messages_;  // may be the same
   Way compressed_, compressed_messages_;  // only where those take no compressor
+  Way sums_;
 };
 
 namespace runtime {

@@ -90,7 +90,7 @@ void sync::Scene::warn_of_momentum(const GradientExchange& exchange, std::size_t
 
 SyncState::SyncState(const Communicator& communicator, std::vector<SyncParameter> parameters,
                      const SyncPlan& given, sync::MakeAveraging elsewhere)
-    : scene_{communicator, given,
+    : scene_{Communicator(communicator.state()), given,
              sync::FlatModel(std::move(parameters), given,
                              averages_gradients(given) && !elsewhere)} {
   sync::check(plan());

@@ -257,7 +257,7 @@ def failures(me, port):
     dist.barrier()
     fails(lambda: start().wait())
     configure()
-    for count in 8192, 4096:  # another thread aborts a call, and the first call of a size
+    for count in 8192, 4096:  # another thread aborts a call
         if me.rank == 0:
             (timer := threading.Timer(0.1, group.abort)).start()
             fails(lambda count=count: start(count).wait())
@@ -265,7 +265,7 @@ def failures(me, port):
         dist.barrier()
         fails(lambda count=count: start(count).wait())
         configure()
-    fails(lambda: start(2048 + me.rank).wait(), "differs between rank 0 .* the same compressor")
+    fails(lambda: start(2048 + me.rank).wait(), "rank 0 called all_reduce of 2048 .* of 2049")
     last = configure()
     assert (torch.corrcoef(torch.stack(noise)) - torch.eye(len(noise))).abs().max() < 0.1
     group.shutdown()

@@ -1,5 +1,9 @@
-"""The keyword `compressor` of all-gathers and messages."""
+"""The keyword `compressor`, and TERSUM_SUM_COMPRESSOR."""
 
+import concurrent.futures
+import os
+import subprocess
+import sys
 import unittest
 
 import ranks
@@ -12,6 +16,14 @@ except ImportError:
 
 # With 2 bits an element becomes -1, 0 or 1 times the largest magnitude of its block.
 SPEC, SENT, DECODED = "qint:bits=2", [4, -3, 1, 0] * 1000, [4, -4, 0, 0] * 1000
+SUMS = """
+import array, sys, ranks
+def run(comm):
+    for call, times in zip((comm.all_reduce, comm.broadcast), sys.argv[1:]):
+        for _ in range(int(times)):
+            call(array.array("f", bytes(1 << 16)))
+ranks.run(2, run)
+"""
 
 
 @unittest.skipIf(numpy is None, "needs NumPy")
@@ -34,12 +46,41 @@ class Compressed(unittest.TestCase):
 
         self.assertEqual(ranks.run(2, pass_on), [SENT, DECODED])
 
+    def test_sums_are_those_of_the_decoded_arrays(self):
+        def add(comm):
+            own = numpy.array(SENT, numpy.float32)
+            whole = comm.all_reduce(own, numpy.empty_like(own), compressor=SPEC)
+            part = comm.reduce_scatter(own, numpy.empty(2000, own.dtype), op="average", compressor=SPEC)
+            return whole.tolist(), part.tolist()
+
+        self.assertEqual(ranks.run(2, add), 2 * [([2 * value for value in DECODED], DECODED[:2000])])
+
+    def test_ranks_that_disagree_on_the_variable_hear_both_values(self):
+        ticket = tersum.make_ticket()
+
+        def join(rank):
+            with self.assertRaisesRegex(tersum.Error, "(?s)(?=.*TERSUM_SUM_COMPRESSOR)(?=.*fp16)(?=.*none)"):
+                tersum.Communicator(ticket=ticket, rank=rank, size=2, sum_compressor=["fp16", "none"][rank])
+
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            list(pool.map(join, range(2)))
+
+    def test_one_line_names_the_variable_if_most_bytes_are_plain_sums(self):
+        def lines(sums, broadcasts, **variables):
+            environment = {**os.environ, "TERSUM_COMPRESSOR": "preset:lean", "TERSUM_LOG": "warn", **variables}
+            job = subprocess.run([sys.executable, "-c", SUMS, str(sums), str(broadcasts)], env=environment, text=True,
+                                 cwd=os.path.dirname(os.path.abspath(__file__)), capture_output=True, check=True)
+            return job.stderr.count("set TERSUM_SUM_COMPRESSOR=preset:lean")
+
+        self.assertEqual([lines(200, 1), lines(3, 1), lines(3, 20)], [1, 1, 0])
+        self.assertEqual(lines(200, 1, TERSUM_SUM_COMPRESSOR="none"), 0)
+
     def test_what_cannot_work_is_refused(self):
         def refuse(comm):
             own, out = numpy.ones(4, numpy.float32), numpy.ones(8, numpy.float32)
             with self.assertRaisesRegex(tersum.InvalidArgument, "error feedback"):
                 comm.all_gather(own, out, compressor="qint+ef")
-            with self.assertRaisesRegex(tersum.InvalidArgument, "only all_gather"):
+            with self.assertRaisesRegex(tersum.InvalidArgument, "only all_reduce"):
                 comm.all_gather(own, out, counts=[4, 4], compressor=SPEC)
             with self.assertRaisesRegex(tersum.Mismatch, "the compressors differ"):
                 comm.all_gather(own, out, compressor=["qint", "fp8"][comm.rank])

@@ -18,6 +18,7 @@ src_test(collectives ^collectives/ MANY EVERYDAY WITH_REST)
 src_test(delta ^delta/ TOGETHER EVERYDAY)
 src_test(exchange ^exchange/ MANY EVERYDAY WITH_REST)
 src_test(fetch ^fetch/ TOGETHER EVERYDAY)
+src_test(sums ^sums/ TOGETHER EVERYDAY)
 src_test(runtime_slow ^runtime/slow LABELS cpu slow soak)
 # A test starts up to two jobs, and device_job.hpp gives each five minutes.
 src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess TIMEOUT 630)

@@ -5,12 +5,13 @@ Control data uses this connection, because the user's group may accept GPU tenso
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import os
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _beside, _settings, _torch_private
-from .._communicator import Communicator
+from .._communicator import Communicator, ExactCommunicator
 from .._library import call
 from .._tensors import array_of, as_real, store
 from .._work import Work
@@ -36,13 +37,28 @@ def compiled() -> Any:
     return getattr(sys.modules.get(f"{__package__}._backend"), "extension", None)
 
 
+@contextlib.contextmanager
+def exact_sums() -> Iterator[None]:
+    """Keeps TERSUM_SUM_COMPRESSOR from the calls that this thread makes on the backend "tersum".
+
+    Tersum's own calls of torch.distributed need it. Those of a Backend are always exact.
+    """
+    extension = compiled()
+    were_exact = extension and extension.set_exact_sums(True)
+    try:
+        yield
+    finally:
+        if extension:
+            extension.set_exact_sums(were_exact)
+
+
 def _compiled_backend_of(group: dist.ProcessGroup) -> Any:
     """Returns the group's C++ backend "tersum", or None if it has only other backends."""
     kind = getattr(compiled(), "Backend", ())
     return next((one for one in _torch_private.backends_of(group) if isinstance(one, kind)), None)
 
 
-class _Borrowed(Communicator):
+class _Borrowed(ExactCommunicator):
     """A Communicator that forwards to the one inside a process group's C++ backend "tersum".
 
     It does not own that communicator. Its rank and size follow the backend's when those change.
@@ -207,7 +223,8 @@ def join(group: dist.ProcessGroup, purpose: str, aside: Settings | None = None) 
         settings["TERSUM_SHUTDOWN_TIMEOUT_MS"] = "1500"
     settings.update(aside or {})
     with translated():
-        communicator = _interruptions.interruptible(lambda: Communicator(**keywords_of(settings)))
+        keywords = keywords_of(settings)
+        communicator = _interruptions.interruptible(lambda: ExactCommunicator(**keywords))
         _timeouts.follow(communicator, _torch_private.options_of(group), timeout)
         if not aside:  # Ranks free their models at any time.
             call("comm_leave_in_background", communicator.handle)

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <mutex>
 #include <unordered_map>
 #include <vector>
 
@@ -34,6 +35,10 @@ class ExchangeDevice final : public DeviceGradients {
   void prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
                std::span<const std::shared_ptr<const SliceJob>> warmup,
                std::size_t credit_bytes) override;
+  void adopt(SliceJob& job) override;
+  void reserve(std::span<const std::shared_ptr<const SliceJob>> jobs, std::size_t credit_bytes,
+               bool is_scaled) override;
+  Task<> exchange_scaled(Operation& op, const SliceJob& job, const ScaledEnds& ends) override;
   Task<> exchange(Operation& op, const SliceJob& job) override;
   std::unique_ptr<SliceCodec> codec(Operation& op, const SliceJob& job) override;
   void abort() noexcept override;
@@ -49,6 +54,7 @@ class ExchangeDevice final : public DeviceGradients {
   /// Null where the ranks of a host share neither GPU memory nor pinned memory.
   const std::shared_ptr<PeerOutbox>& outbox() const noexcept { return outbox_; }
   const gpu::DeviceCompressor& coder(const Compressor& compressor) const {
+    const std::lock_guard lock(coders_mutex_);
     return *coders_.at(&compressor);
   }
 
@@ -65,6 +71,7 @@ class ExchangeDevice final : public DeviceGradients {
   Engine& engine_;
   const int device_;
   const std::shared_ptr<SharedDevice> shared_;
+  mutable std::mutex coders_mutex_;  // adopt() adds coders while slices use others
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::DeviceCompressor>> coders_;
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::RoundsTwin>> twins_;
   gpu::PinnedBuffer nonfinite_;  // a word that kernels set; only where there are states

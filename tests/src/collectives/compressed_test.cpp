@@ -224,10 +224,10 @@ TEST(CompressedCalls, RefuseWhatTheyCannotDo) {
   EXPECT_THAT(refusal("qint", DType::Int32), HasSubstr("takes fp32, bf16 and fp16"));
   EXPECT_THAT(refusal("qint", DType::Float64), HasSubstr("takes fp32, bf16 and fp16"));
   const Status sum = thrown_by([&] {
-    world[0].all_reduce(data.data(), data.data(), 8, DType::Float32, ReduceOp::Sum,
-                        with_compressor("qint"));
+    world[0].reduce(data.data(), data.data(), 8, DType::Float32, ReduceOp::Sum, 0,
+                    with_compressor("qint"));
   });
-  EXPECT_THAT(sum.message(), HasSubstr("only all_gather() and messages take a compressor"));
+  EXPECT_THAT(sum.message(), HasSubstr("all_gather() and messages take a compressor"));
 }
 
 TEST(Coding, RefusesBytesThatAreNotThePayloadsOfItsElements) {

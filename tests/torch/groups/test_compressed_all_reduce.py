@@ -1,10 +1,13 @@
-"""The compressed all-reduce behind tersum.torchft, which needs no torchft."""
+"""Compressed all-reduces: those behind tersum.torchft, and TERSUM_SUM_COMPRESSOR in the backend."""
+
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
-from tersum.torch._compressed import all_reduce
-from tersum.torch._groups import backend_of
+from tersum.torch import _groups, _replicas
+from tersum.torch._compressed import compressed_all_reduce
+from torch.nn.modules import _functions
 
 pytestmark = pytest.mark.on_gpus
 
@@ -20,19 +23,18 @@ def error_of(result, exact):
 
 
 def reduce_many_kinds(me):
-    all_reduce.MOST_EXCHANGES = 4
-    reducer = all_reduce.CompressedAllReduce(backend_of().communicator, "preset:lean", "salt")
+    group = _groups.backend_of().split()
     own, total = values(me.rank).to(me.device), sum(map(values, range(me.size)))
 
-    def reduced(tensor, sums=True):
-        reducer.start(tensor, sums).wait()
+    def reduced(tensor, op="sum"):
+        compressed_all_reduce(group, tensor, op, "preset:lean").wait()
         return tensor.cpu()
 
     repeats = [reduced(own.clone())]
     dense = 2 * (me.size - 1) / me.size * own.nbytes
-    assert dense / 8 < reducer.sent_bytes() < dense / 7
+    assert dense / 8 < group.sent_bytes < dense / 7
     results = [reduced(own.to(dtype)) for dtype in (torch.bfloat16, torch.float16)]
-    results.append(reduced(own.clone(), sums=False) * me.size)
+    results.append(reduced(own.clone(), "average") * me.size)
     wide = torch.stack([own, own], 1)
     results.append(reduced(wide[:, 0]))
     assert torch.equal(wide[:, 1], own)
@@ -40,34 +42,27 @@ def reduce_many_kinds(me):
         strided = torch.stack([own, own], 1)[:, 1]
     results.append(reduced(strided).clone())
 
-    # More sizes than exchanges, each of them twice, and all in flight at once.
+    # Each size comes twice, and all are in flight at once.
     parts = [own[: COUNT - 1000 * (index // 2)].clone() for index in range(12)]
-    for work in [reducer.start(part, True) for part in parts][::-1]:
+    for work in [compressed_all_reduce(group, part, "sum", "preset:lean") for part in parts][::-1]:
         work.wait()
     results += [part.cpu() for part in parts]
-    assert len(reducer._exchanges) == 4
     repeats += [reduced(own.clone()), *results[5:7]]
-    other = all_reduce.CompressedAllReduce(backend_of().communicator, "preset:lean", "other")
-    other.start(again := own.clone(), True).wait()
-    repeats.append(again.cpu())
 
     assert all(0.05 < error_of(one, total[: len(one)]) < 0.2 for one in results + repeats)
     noise = torch.corrcoef(torch.stack(repeats) - total)
     assert (noise - torch.eye(len(repeats))).abs().max() < 0.05, "random draws have repeated"
-    sent = reducer.sent_bytes()
     dist.barrier()
 
     if me.rank == 0:
-        work = reducer.start(own, True)
-        reducer.close()
-        for fails in work.wait, lambda: reducer.start(own, True):
-            with pytest.raises(dist.DistBackendError):
-                fails()
+        work = compressed_all_reduce(group, own, "sum", "preset:lean")
+        group.close()
+        with pytest.raises(dist.DistBackendError):
+            work.wait()
     dist.barrier()
     if me.rank != 0:
         with pytest.raises(dist.DistBackendError, match="rank 0"):
-            reducer.start(own, True).wait()
-    assert reducer.sent_bytes() >= sent > 15 * dense / 8
+            reduced(own)
     dist.barrier()
     return results + repeats
 
@@ -77,3 +72,40 @@ def test_any_tensors_give_all_ranks_the_same_bits_with_new_draws(job, hosts, cap
     first, *others = job(reduce_many_kinds, hosts=hosts)
     assert all(torch.equal(a, b) for other in others for a, b in zip(first, other))
     assert "no GPU form" not in capfd.readouterr().err
+
+
+def sums_of_batch_norm(me):
+    """Returns what SyncBatchNorm's backward pass makes of values(). CPUs lack its two kernels."""
+    own = values(me.rank).to(me.device)
+    torch.batch_norm_backward_reduce = lambda *_: (own, own, None, None)
+    torch.batch_norm_backward_elemt = lambda *arguments: arguments[5]
+    context = SimpleNamespace(
+        saved_tensors=(own, None, own, own, own),
+        process_group=dist.group.WORLD,
+        needs_input_grad=(True, False, False),
+    )
+    return _functions.SyncBatchNorm.backward(context, own)[0]
+
+
+def sum_under_the_variable(me):
+    total, own = values(0) + values(1), values(me.rank).to(me.device)
+    dist.all_reduce(lossy := own.clone())
+    assert 0.03 < error_of(lossy, total) < 0.2
+    dist.reduce_scatter(part := torch.empty_like(own), [own, own])
+    assert 0.03 < error_of(part, total) < 0.2
+
+    dist.all_reduce(wide := own.double())
+    dist.all_reduce(small := own[:16_000].clone())
+    _groups.all_reduce(_groups.backend_of(), of_tersum := own.clone())
+    with _groups.exact_sums():
+        dist.all_reduce(kept := own.clone())
+    for exact in wide, small, of_tersum, kept, sums_of_batch_norm(me):
+        assert torch.equal(exact.float().cpu(), total[: len(exact)])
+    _replicas.make_equal(_groups.backend_of().split(), {"weight": own}, average=True)
+    assert torch.equal(own.cpu(), total / 2)
+    return lossy.cpu()
+
+
+def test_the_variable_reaches_the_programs_large_sums_and_none_of_tersums(job):
+    environment = {"TERSUM_SUM_COMPRESSOR": "preset:lean"}
+    assert torch.equal(*job(sum_under_the_variable, hosts="ab", environment=environment))

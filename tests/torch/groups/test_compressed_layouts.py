@@ -1,13 +1,10 @@
 """Compressed calls and pipelines fill any layout, and compress exactly the tensors they should."""
 
-import os
-
 import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch import _compressed, compress_pipeline
-from tersum.torch._compressed.all_reduce import CompressedAllReduce
 from tersum.torch._groups import backend_of
 
 pytestmark = pytest.mark.soak
@@ -33,17 +30,10 @@ def fill_layouts(me):
         )
     with pytest.raises(ValueError, match="not torch.float64"):
         _compressed.compressed_bytes("fp16", torch.zeros(4).double())
-
-    os.environ["TERSUM_COMPRESSOR_RULES"] = "*=topk:ratio=0.01"
-    reducer = CompressedAllReduce(backend.communicator, "fp16", "salt")
-    reducer.start(own := torch.arange(8192.0) % 100 + 3 * me.rank, False).wait()
-    assert torch.equal(own, torch.arange(8192.0) % 100 + 1.5)
-    with pytest.raises(dist.DistBackendError, match="the same compressor, and the same tensors"):
-        reducer.start(torch.zeros(5000 + me.rank), True)
     dist.barrier()
 
 
-def test_strided_and_conjugated_tensors_arrive_and_rules_for_gradients_do_not_apply():
+def test_strided_and_conjugated_tensors_arrive():
     run_ranks(fill_layouts, backend="gloo")
 
 

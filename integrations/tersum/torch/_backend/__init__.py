@@ -7,8 +7,10 @@ import functools
 import os
 from typing import Any
 
+from ... import _patches
+from ..._unused import is_lossy
 from .._build import load
-from .._groups import job_name
+from .._groups import exact_sums, job_name
 from .._rendezvous import reconfigure_settings, rendezvous
 
 extension: Any = load()
@@ -25,6 +27,12 @@ def end_callbacks_at_exit(process: int) -> None:
     atexit.register(lambda: os.getpid() == process and extension.finish(16.0))
 
 
+def _exactly(function: Any, *arguments: Any) -> Any:
+    """Calls `function`, whose sums TERSUM_SUM_COMPRESSOR must not reach."""
+    with exact_sums():
+        return function(*arguments)
+
+
 def create(options: Any) -> Any:
     """Returns the C++ backend "tersum" for a new process group.
 
@@ -36,6 +44,8 @@ def create(options: Any) -> Any:
     blocks = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower()
     extension.set_blocking_wait(blocks in ("1", "y", "yes", "t", "true"))
     end_callbacks_at_exit(os.getpid())
+    if is_lossy("TERSUM_SUM_COMPRESSOR") and not _patches.SYNC_BATCH_NORM.is_active:
+        _patches.SYNC_BATCH_NORM.add(_exactly)
     store, rank, size = options.store, options.group_rank, options.group_size
     name, ranks, timeout = options.group_id, options.global_ranks_in_group, options.timeout
     seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout

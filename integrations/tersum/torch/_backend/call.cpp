@@ -6,6 +6,8 @@
 namespace tersum::torch {
 namespace {
 
+thread_local bool sums_are_exact = false;
+
 /// Where all of them are.
 c10::Device device_of(c10d::OpType type, const char* title, const Call::Tensors& inputs,
                       const Call::Tensors& results) {
@@ -24,6 +26,10 @@ c10::Device device_of(c10d::OpType type, const char* title, const Call::Tensors&
 }
 
 }  // namespace
+
+bool set_exact_sums(bool are_exact) {
+  return std::exchange(sums_are_exact, are_exact);
+}
 
 std::vector<std::size_t> bytes_of(const std::vector<at::Tensor>& tensors) {
   std::vector<std::size_t> bytes;
@@ -50,6 +56,7 @@ Call::Call(Backend& backend, c10d::OpType type, const char* title, const Tensors
   options_.timeout_ms = timeout.count();
   options_.tag = way.tag;
   options_.may_spoil = 1;  // as PyTorch's other back ends
+  if (sums_are_exact) options_.compressor = "none";
   const auto make = [&]<class Kind>() {
     return c10::make_intrusive<Kind>(backend.getRank(), type, title, inputs, std::move(results),
                                      backend.next_sequence(), timeout);

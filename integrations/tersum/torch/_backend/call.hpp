@@ -22,6 +22,9 @@ std::vector<std::size_t> bytes_of(const std::vector<at::Tensor>& tensors);
 /// Gives a tensor its result, in whatever thread.
 void write(const at::Tensor& tensor, const at::Tensor& result);
 
+/// Says whether TERSUM_SUM_COMPRESSOR is kept from this thread's calls. Returns whether it was.
+bool set_exact_sums(bool are_exact);
+
 /// Where a call goes.
 struct Way {
   int peer = -1;  ///< of a message

@@ -3,6 +3,7 @@
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 
 #include "backend.hpp"
+#include "call.hpp"
 #include "device_work.hpp"
 
 namespace py = pybind11;
@@ -81,6 +82,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, module) {
         .cast<Settings>();
   });
   module.def("set_blocking_wait", &tersum::torch::set_blocking_wait);
+  module.def("set_exact_sums", &tersum::torch::set_exact_sums);
 
   py::class_<ExchangeMark>(module, "ExchangeMark").def("keep_until", &ExchangeMark::keep_until);
   module.def(

@@ -1,11 +1,12 @@
-"""Provides all-gather, send and receive for tensors that are compressed in transit.
+"""Provides all-reduce, all-gather, send and receive for tensors that are compressed in transit.
 
 `backend` is what `_groups.backend_of()` returns. A spec names a stateless compressor, such as
 "qint:bits=8", for float32, bfloat16 or float16. With "none" any tensor is sent uncompressed. All
 ranks of a call must pass the same spec.
 
-GPU tensors pass through host memory, where the CPU encodes and decodes them. A call waits for the
-current stream, and its wait() blocks the host: no stream ever waits for a peer.
+An all-reduce is encoded on its GPU. In the other calls GPU tensors pass through host memory, where
+the CPU encodes and decodes them. A call waits for the current stream, and its wait() blocks the
+host: no stream ever waits for a peer.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ from torch import Tensor
 
 from ... import _devices
 from ..._arrays import Array
+from ..._communicator import Communicator
 from ..._library import InvalidArgument, call
 from ..._tensors import ELEMENT_TYPES, array_of
 from ..._work import Work
 from .._errors import translated
-from .._groups import Backend, Pending
+from .._groups import Backend, Pending, compiled
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -83,6 +85,31 @@ def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
                 _devices.keep_for_current_stream([tensor.data])
 
     return Pending(work, copy)
+
+
+@translated()
+def compressed_all_reduce(group: Communicator, tensor: Tensor, op: str, spec: str) -> Pending:
+    """Starts to replace `tensor` by its "sum" or "average", and returns a handle to wait on.
+
+    It is collective, and the results are bitwise identical on all ranks.
+    """
+    packed = tensor.detach().resolve_neg().contiguous()
+    stream = _devices.handle_of(_devices.current_stream(tensor.device))
+    mark = not tensor.is_cpu and compiled() and compiled().mark_exchange()
+    with _devices.on_device(tensor.device):
+        work = group.all_reduce(
+            array_of(packed), op=op, compressor=spec, stream=stream, async_op=True, detached=True
+        )
+    if mark:
+        mark.keep_until(work._handle.value)
+
+    def copy_back() -> None:
+        with torch.inference_mode(tensor.is_inference()):
+            tensor.detach().copy_(packed)
+        if not tensor.is_cpu:  # `packed` is freed next, and may belong to another stream.
+            _devices.current_stream(tensor.device).synchronize()
+
+    return Pending(work, None if packed.data_ptr() == tensor.data_ptr() else copy_back)
 
 
 @translated()

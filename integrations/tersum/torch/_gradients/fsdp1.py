@@ -237,7 +237,8 @@ class _Backward:
             gradient.div_(module._gradient_predivide_factor)
         if unit.replicas is not None and gradient is not shard:
             scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-            scatter(shard, gradient, group=module.process_group)
+            with _groups.exact_sums():
+                scatter(shard, gradient, group=module.process_group)
             counters.count_dense(unit.shard_spread, gradient.nbytes - shard.nbytes)
             gradient = shard
         if gradient is shard:

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ... import _patches
 from ..._output import Log
 from ..._private_names import OLDEST_FOR_ALL, require_release
+from .._groups import exact_sums
 from .._wrappers import is_deepspeed, left_off
 
 _log = Log()
@@ -225,4 +226,5 @@ def _average_gradients(ddp: Any) -> None:
         if is_used:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-            dist.all_reduce(parameter.grad.div_(group.size()), group=group)
+            with exact_sums():
+                dist.all_reduce(parameter.grad.div_(group.size()), group=group)

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _settings
+from .._groups import exact_sums
 from . import common
 from .common import LONG_ENOUGH, NONE, Clock
 from .tersum import TersumSide
@@ -51,6 +52,7 @@ class BackendSide:
         """Returns a tensor of `size` bytes, and one for a rank's shard of it."""
         return self._whole[:size].view(dtype), self._shard[: size // self._group.size()].view(dtype)
 
+    @exact_sums()
     def _reduce(self, whole: Tensor, shard: Tensor) -> None:
         """Sums `whole` over the ranks as the framework would, in place or into `shard`."""
         if self._ours.shape.is_all_reduced:
