@@ -54,7 +54,11 @@ void StallMonitor::watch(Operation& operation) {
 
 void StallMonitor::on_start(Operation& operation) {
   operation.is_in_flight_ = true;
-  if (in_flight_++ == 0) busy_since_ = Clock::now();
+  begin_wait();
+}
+
+void StallMonitor::begin_wait() noexcept {
+  waits_.begin(Clock::now(), engine_.counters().step.load(std::memory_order_relaxed));
 }
 
 void StallMonitor::unwatch(Operation& operation) {
@@ -215,8 +219,7 @@ void StallMonitor::on_end(Operation& operation) noexcept {
   line.moved = now;
   ++calls_;
   operation.link_meter_.reset();
-  if (std::exchange(operation.is_in_flight_, false) && --in_flight_ == 0)
-    busy_ += now - busy_since_;
+  if (std::exchange(operation.is_in_flight_, false)) waits_.end(now);
   last_call_ = {operation.signature_.kind, operation.key_.operation & ~kPointToPoint, now};
   agenda_.erase(operation.due_);
 }
@@ -321,7 +324,7 @@ Activity StallMonitor::activity() const {
     return std::chrono::duration<double>(time).count();
   };
   Activity all{.calls = calls_, .failure = failures_.job_failure()};
-  all.busy_seconds = seconds(in_flight_ > 0 ? busy_ + (now - busy_since_) : busy_);
+  all.busy_seconds = waits_.seconds_until(now);
   for (const auto& [rank, when] : failures_.left()) all.left.insert(rank);
   const auto past = [&](const LastCall& call) {
     return Activity::Call{to_string(call.kind) + number_text(call.number),

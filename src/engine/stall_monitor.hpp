@@ -12,6 +12,7 @@
 #include "src/base/activity.hpp"
 #include "src/engine/operation.hpp"
 #include "src/engine/tables.hpp"
+#include "src/engine/wait_history.hpp"
 
 namespace tersum::runtime {
 
@@ -50,7 +51,13 @@ class StallMonitor {
   /// Not from inside the transport.
   void answer_questions();
 
+  /// A call begins or ends. on_start() and on_end() say that of operations, and a named call says
+  /// it itself, because it waits for the other ranks before it has an operation.
+  void begin_wait() noexcept;
+  void end_wait() noexcept { waits_.end(Clock::now()); }
+
   Activity activity() const;
+  const WaitHistory& waits() const noexcept { return waits_; }
 
  private:
   struct Question {
@@ -101,9 +108,7 @@ class StallMonitor {
   LastCall last_call_;
   std::vector<LastCall> heard_;  ///< of each rank's last message
   std::uint64_t calls_ = 0;
-  std::size_t in_flight_ = 0;  ///< active operations, but for undecided ones
-  Clock::time_point busy_since_;
-  Clock::duration busy_{0};  ///< before that
+  WaitHistory waits_;
 };
 
 }  // namespace tersum::runtime

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "src/base/letter.hpp"
+#include "src/engine/stall_monitor.hpp"
 #include "src/monitor/metrics.hpp"
 #include "src/monitor/report.hpp"
 #include "transport/base/network_interfaces.hpp"
@@ -22,6 +23,7 @@ using transport::control::while_alive;
 /// No communicator gets it: the world is 1, and each rank counts its groups from 2.
 constexpr std::uint32_t kGroupId = 0x10001;
 constexpr std::chrono::seconds kAnswerTime{2};
+constexpr std::uint64_t kOldestAge = std::uint64_t{1} << 60;  // in ticks of the clock
 /// Of each host. With two, tersum-status gets an answer also if one of them is stopped.
 constexpr int kListeners = 2;
 
@@ -34,7 +36,8 @@ std::vector<int> all_ranks(const runtime::Engine& engine) {
 /// A group of all ranks, which write each other letters: who is asked by tersum-status asks the
 /// others. If some are silent, it asks the rest once more, for what they have last heard of these.
 ///
-/// A question is a number, 0, and the silent ranks. Its answer is that number, 1, and a report.
+/// A question is a number, 0, the count and the ages of the bounds of the asker's last steps, and the
+/// silent ranks. Ages need no common clock. The answer is that number, 1, and a report.
 class Monitor final : public runtime::Group, public std::enable_shared_from_this<Monitor> {
  public:
   Monitor(runtime::Engine& engine, const Config& config, int rank)
@@ -62,6 +65,7 @@ class Monitor final : public runtime::Group, public std::enable_shared_from_this
     Door::GuestPtr guest;
     std::vector<std::string> reports;  ///< by rank
     std::set<int> silent;              ///< in the round before
+    std::vector<runtime::Clock::duration> periods;
     int missing = 0;
   };
 
@@ -116,11 +120,14 @@ void Monitor::let_in(const Door::GuestPtr& guest) {
 void Monitor::ask_all(Question& question) {
   question.number = ++last_number_;
   question.missing = 0;
+  question.periods = engine_.stalls().waits().recent_periods(runtime::Clock::now());
   question.reports[static_cast<std::size_t>(rank())] =
-      rank_report(engine_, rank(), question.silent);
+      rank_report(engine_, rank(), question.periods, question.silent);
   LetterWriter letter;
   letter.number(question.number);
   letter.number(0);
+  letter.number(question.periods.size());
+  for (const auto age : question.periods) letter.number(static_cast<std::uint64_t>(age.count()));
   for (const int silent : question.silent) letter.number(static_cast<std::uint64_t>(silent));
   const std::string text = letter.take();
   const std::set<int> left = engine_.activity().left;
@@ -139,12 +146,14 @@ void Monitor::read(int member, std::string_view text) try {
   LetterReader letter(text);
   const std::uint64_t number = letter.number();
   if (letter.below(2) == 0) {
+    std::vector<runtime::Clock::duration> periods(letter.count());
+    for (auto& age : periods) age = runtime::Clock::duration(letter.below(kOldestAge));
     std::set<int> silent;
     while (!letter.at_end()) silent.insert(static_cast<int>(letter.below(members().size())));
     LetterWriter answer;
     answer.number(number);
     answer.number(1);
-    answer.raw(rank_report(engine_, rank(), silent));
+    answer.raw(rank_report(engine_, rank(), periods, silent));
     return engine_.send_letter(*this, member, answer.take());
   }
   const auto question = std::ranges::find(questions_, number, &Question::number);
@@ -164,7 +173,8 @@ void Monitor::reply(std::uint64_t number) {
     }
     return ask_all(*question);
   }
-  const std::string report = job_report(job_, question->reports, engine_.activity().left);
+  const std::string report =
+      job_report(job_, question->reports, question->periods, engine_.activity().left);
   question->guest->link->send(FrameType::Letter,
                               transport::control::joined({transport::control::as_bytes(report)}));
   question->guest->link->close_after_flush();

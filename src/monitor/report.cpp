@@ -2,11 +2,15 @@
 
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <limits>
 #include <map>
 #include <nlohmann/json.hpp>
 #include <utility>
+
+#include "src/engine/stall_monitor.hpp"
+#include "src/monitor/slowness.hpp"
 
 namespace tersum::monitor {
 namespace {
@@ -47,9 +51,41 @@ Json slowest_link(transport::Transport& transport, int rank, int size) {
           {"round_trip_seconds", worst.round_trip_seconds}};
 }
 
+Json json_of(const transport::LinkSpeed& speed) {
+  return {{"bytes_per_second", speed.bytes_per_second},
+          {"round_trip_seconds", speed.round_trip_seconds}};
+}
+
+Json json_of(const LateRank& late) {
+  return {{"rank", late.rank}, {"seconds_behind", late.seconds_behind}, {"seconds", late.seconds}};
+}
+
+transport::LinkSpeed speed_in(const Json& link) {
+  return {link.at("round_trip_seconds"), link.at("bytes_per_second")};
+}
+
+/// Returns the usual speed of this rank's links to other hosts.
+transport::LinkSpeed usual_link(runtime::Engine& engine, int rank) {
+  constexpr double kUnlimited = 1e12;  // an emulated link without a rate
+  const std::vector<int>& hosts = engine.options().hosts;
+  std::vector<transport::LinkSpeed> links;
+  for (int peer = 0; peer < std::ssize(hosts); ++peer) {
+    if (hosts[static_cast<std::size_t>(peer)] == hosts[static_cast<std::size_t>(rank)]) continue;
+    transport::LinkSpeed& link = links.emplace_back(engine.transport().speed(peer));
+    if (link.bytes_per_second == 0 && engine.transport().route(peer).ends_with("emulated"))
+      link.bytes_per_second = kUnlimited;
+  }
+  return usual_speed(links);
+}
+
 /// What the reports of all ranks say together.
 class Summary {
  public:
+  explicit Summary(Periods periods) {
+    for (std::size_t i = 1; i < periods.size(); ++i)
+      recent_.periods.push_back(std::chrono::duration<double>(periods[i - 1] - periods[i]).count());
+  }
+
   /// Throws if the report lacks something.
   void add(Json& report) {
     const int rank = report.at("rank");
@@ -57,10 +93,11 @@ class Summary {
     for (const Json& heard : report.at("heard")) {
       heard_[heard.at("rank")].emplace(heard.at("seconds_ago"), heard.at("call"));
     }
-    report.erase("late");
-    report.erase("heard");
-    // Who comes last waits least.
-    waits_.emplace(report.at("wait_seconds"), rank);
+    recent_.waits[rank] = report.at("recent_waits").get<std::vector<double>>();
+    usual_links_.push_back(speed_in(report.at("usual_link")));
+    for (const char* name : {"late", "heard", "recent_waits", "usual_link"}) report.erase(name);
+    if (const Json& call = report.at("call"); !call.is_null())
+      longest_call_ = std::max(longest_call_, call.at("seconds").get<double>());
     if (const Json& link = report.at("slowest_link"); !link.is_null()) {
       links_.emplace(quickness(link.at("bytes_per_second"), link.at("round_trip_seconds")), link);
     }
@@ -89,12 +126,37 @@ class Summary {
     return found;
   }
 
-  Json slowest_rank() const {
-    if (waits_.size() < 2) return {};
-    const auto& [least, rank] = *waits_.begin();
-    return {{"rank", rank}, {"seconds_behind", waits_.rbegin()->first - least}};
+  /// Returns the fields that say who is slow now.
+  Json slowness() const {
+    Json link = links_.empty() ? Json() : links_.begin()->second;
+    const transport::LinkSpeed usual = usual_speed(usual_links_);
+    const bool is_usual_known = usual.bytes_per_second > 0 || usual.round_trip_seconds > 0;
+    const std::optional<Slowness> found =
+        judge(recent_, !link.is_null() && is_usual_known && stands_out(speed_in(link), usual));
+    const bool has_slow_link = found && found->has_slow_link;
+    if (!link.is_null()) link["is_slow"] = has_slow_link;
+
+    Json slow_now, recent, rank;
+    if (found) {
+      slow_now = "nobody";
+      recent = {{"seconds", found->seconds}, {"least_wait_seconds", found->least_wait_seconds}};
+      double late_share = 0;
+      if (const std::optional<LateRank>& late = found->late_rank) {
+        slow_now = "rank";
+        rank = json_of(*late);
+        late_share = late->seconds_behind / late->seconds;
+      }
+      if (has_slow_link && found->least_wait_seconds > late_share * found->seconds)
+        slow_now = "link";
+    }
+    // No step ends while calls wait in vain, so the last steps do not show that rank.
+    if (!late_.empty() && (rank.is_null() || !late_.contains(rank.at("rank").get<int>()))) {
+      slow_now = "rank";
+      rank = json_of(LateRank{late_.begin()->first, longest_call_, longest_call_});
+    }
+    return {
+        {"slow_now", slow_now}, {"recent", recent}, {"slowest_rank", rank}, {"slowest_link", link}};
   }
-  Json slowest_link() const { return links_.empty() ? Json() : links_.begin()->second; }
   Json bytes() const {
     return {{"sent", step_bytes_}, {"dense", dense_bytes_}, {"saved", dense_bytes_ - step_bytes_}};
   }
@@ -102,14 +164,17 @@ class Summary {
  private:
   std::map<int, std::string> late_;
   std::map<int, std::map<double, std::string>> heard_;  // calls, by their age
-  std::multimap<double, int> waits_;
+  RecentWaits recent_;
+  double longest_call_ = 0;
+  std::vector<transport::LinkSpeed> usual_links_;
   std::multimap<std::pair<double, double>, Json> links_;
   std::int64_t step_bytes_ = 0, dense_bytes_ = 0;
 };
 
 }  // namespace
 
-std::string rank_report(runtime::Engine& engine, int rank, const std::set<int>& silent) {
+std::string rank_report(runtime::Engine& engine, int rank, Periods periods,
+                        const std::set<int>& silent) {
   const Activity now = engine.activity();
   const Counters& counters = engine.counters();
   std::array<char, 256> host{};
@@ -122,27 +187,30 @@ std::string rank_report(runtime::Engine& engine, int rank, const std::set<int>& 
   }
   const auto size = static_cast<int>(engine.options().hosts.size());
   const char* const state = now.call ? "in a call" : "between calls";
-  return text_of({{"rank", rank},
-                  {"state", now.failure.is_ok() ? state : "failed"},
-                  {"host", host.data()},
-                  {"pid", ::getpid()},
-                  {"step", counters.step.load()},
-                  {"call", call_facts(now.call, "seconds")},
-                  {"last_call", call_facts(now.last_call, "seconds_ago")},
-                  {"waits_for", now.awaited},
-                  {"wait_seconds", now.busy_seconds},
-                  {"sent_bytes", counters.sent_bytes.load()},
-                  {"step_bytes", counters.step_bytes.load()},
-                  {"dense_bytes", counters.dense_bytes.load()},
-                  {"slowest_link", slowest_link(engine.transport(), rank, size)},
-                  {"failure", now.failure.is_ok() ? Json() : Json(now.failure.to_string())},
-                  {"late", late},
-                  {"heard", heard}});
+  return text_of(
+      {{"rank", rank},
+       {"state", now.failure.is_ok() ? state : "failed"},
+       {"host", host.data()},
+       {"pid", ::getpid()},
+       {"step", counters.step.load()},
+       {"call", call_facts(now.call, "seconds")},
+       {"last_call", call_facts(now.last_call, "seconds_ago")},
+       {"waits_for", now.awaited},
+       {"wait_seconds", now.busy_seconds},
+       {"sent_bytes", counters.sent_bytes.load()},
+       {"step_bytes", counters.step_bytes.load()},
+       {"dense_bytes", counters.dense_bytes.load()},
+       {"slowest_link", slowest_link(engine.transport(), rank, size)},
+       {"failure", now.failure.is_ok() ? Json() : Json(now.failure.to_string())},
+       {"recent_waits", engine.stalls().waits().seconds_in(periods, runtime::Clock::now())},
+       {"usual_link", json_of(usual_link(engine, rank))},
+       {"late", late},
+       {"heard", heard}});
 }
 
 std::string job_report(const std::string& job, const std::vector<std::string>& reports,
-                       const std::set<int>& left) {
-  Summary summary;
+                       Periods periods, const std::set<int>& left) {
+  Summary summary(periods);
   Json ranks = Json::array();
   for (const std::string& text : reports) {
     const auto rank = static_cast<int>(ranks.size());
@@ -157,13 +225,11 @@ std::string job_report(const std::string& job, const std::vector<std::string>& r
       ranks.push_back({{"rank", rank}, {"state", left.contains(rank) ? "left" : "silent"}});
     }
   }
-  return text_of({{"job", job},
-                  {"size", reports.size()},
-                  {"stuck", summary.stuck(ranks)},
-                  {"slowest_rank", summary.slowest_rank()},
-                  {"slowest_link", summary.slowest_link()},
-                  {"bytes", summary.bytes()},
-                  {"ranks", ranks}});
+  Json all = {{"job", job}, {"size", reports.size()}, {"stuck", summary.stuck(ranks)}};
+  all.update(summary.slowness());
+  all["bytes"] = summary.bytes();
+  all["ranks"] = std::move(ranks);
+  return text_of(all);
 }
 
 std::string valid_utf8(const std::string& text) {

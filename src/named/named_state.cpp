@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "src/base/config.hpp"
+#include "src/engine/stall_monitor.hpp"
 
 namespace tersum {
 
@@ -176,6 +177,7 @@ void NamedState::flush() {
     const std::lock_guard lock(mutex_);
     calls.swap(inbox_);
   }
+  for (std::size_t i = 0; i < calls.size(); ++i) engine().stalls().begin_wait();
   if (!failure_.is_ok())
     for (const PendingCall& call : calls) finish(call, failure_);
   if (!failure_.is_ok() || calls.empty()) return;
@@ -351,6 +353,7 @@ NamedState::PendingCall NamedState::take(std::uint64_t number) {
 }
 
 void NamedState::finish(const PendingCall& call, const Status& status) {
+  engine().stalls().end_wait();
   {
     const std::lock_guard lock(mutex_);
     if (call->is_join)

@@ -1,9 +1,13 @@
 // tersum-status: asks running jobs what their ranks do.
+#include <ifaddrs.h>
+
 #include <CLI/CLI.hpp>
+#include <algorithm>
 #include <cstdio>
 #include <exception>
 #include <future>
 #include <map>
+#include <memory>
 #include <nlohmann/json.hpp>
 #include <optional>
 #include <set>
@@ -25,6 +29,7 @@ using Json = nlohmann::ordered_json;
 using namespace std::chrono_literals;
 
 constexpr auto kGreetingTime = 2s, kReportTime = 10s;
+constexpr const char* kLoopback = "127.0.0.1";
 constexpr std::size_t kLargestReport = 256 << 20;
 
 /// What one port has said.
@@ -34,7 +39,8 @@ struct Answer {
   bool is_of_another_user = false;
 };
 
-bool is_open(boost::asio::io_context& context, const std::string& host, std::uint16_t port) {
+bool is_open(const std::string& host, std::uint16_t port) {
+  boost::asio::io_context context;
   for (const auto& endpoint : control::resolve(host, port)) {
     boost::asio::ip::tcp::socket socket(context);
     bool connected = false;
@@ -68,7 +74,6 @@ Json read_report(boost::asio::io_context& context, control::Link& link) {
 
 Answer ask(const std::string& host, std::uint16_t port, const std::string& secret) {
   boost::asio::io_context context;
-  if (!is_open(context, host, port)) return {};
   tersum::transport::JoinRequest request;
   request.root_host = host;
   request.root_ports = {port};
@@ -97,6 +102,43 @@ Answer ask_with_any(const std::string& host, std::uint16_t port,
   return answer;
 }
 
+bool is_this_machine(const std::string& host) {
+  return std::ranges::any_of(control::resolve(host, 0), [](const auto& endpoint) {
+    return !control::interface_with(endpoint.address()).empty();
+  });
+}
+
+/// Returns the addresses at which a job may listen here. With TERSUM_INTERFACE it listens only at the
+/// first address of that interface.
+std::set<std::string> addresses_of_this_machine() {
+  std::set<std::string> interfaces, addresses = {kLoopback};
+  ifaddrs* first = nullptr;
+  if (::getifaddrs(&first) != 0) return addresses;
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(first, ::freeifaddrs);
+  for (const ifaddrs* entry = first; entry != nullptr; entry = entry->ifa_next) {
+    const int family = entry->ifa_addr != nullptr ? entry->ifa_addr->sa_family : AF_UNSPEC;
+    if (family == AF_INET || family == AF_INET6) interfaces.insert(entry->ifa_name);
+  }
+  for (const std::string& interface : interfaces) {
+    try {
+      addresses.insert(control::interface_addresses(interface).front().to_string());
+    } catch (const tersum::Error&) {  // NOLINT(bugprone-empty-catch): it has just been removed
+    }
+  }
+  return addresses;
+}
+
+/// Asks at one port of each address, since different jobs may have that port at different ones.
+std::vector<Answer> ask_at_port(std::set<std::string> addresses, std::uint16_t port,
+                                const std::vector<std::string>& secrets) {
+  // Only a rank that listens at all addresses has this one too. It need not be asked at each.
+  if (addresses.size() > 1 && is_open("127.0.0.2", port)) addresses = {kLoopback};
+  std::vector<Answer> answers;
+  for (const std::string& address : addresses)
+    if (is_open(address, port)) answers.push_back(ask_with_any(address, port, secrets));
+  return answers;
+}
+
 /// Returns the secrets to try: TERSUM_SECRET, or else all that this user's jobs may have.
 std::vector<std::string> secrets_to_try(const tersum::Config& config) {
   if (!config.secret.empty()) return {config.secret};
@@ -123,16 +165,19 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
   if (first == 0) throw tersum::Error(tersum::Code::InvalidArgument, "TERSUM_STATUS_PORT is 0");
   const int last = std::min(first + tersum::monitor::kStatusPorts - 1, 65535);
   const std::vector<std::string> secrets = secrets_to_try(config);
-  std::vector<std::future<Answer>> answers;
+  const bool is_here = is_this_machine(host);
+  const std::set<std::string> addresses = is_here ? addresses_of_this_machine() : std::set{host};
+  std::vector<std::future<std::vector<Answer>>> ports;
   for (int port = first; port <= last; ++port) {
-    answers.push_back(std::async(std::launch::async, ask_with_any, host,
-                                 static_cast<std::uint16_t>(port), secrets));
+    ports.push_back(std::async(std::launch::async, ask_at_port, addresses,
+                               static_cast<std::uint16_t>(port), secrets));
   }
+  std::vector<Answer> answers;
+  for (auto& port : ports) std::ranges::move(port.get(), std::back_inserter(answers));
   Json jobs = Json::array();
   std::set<std::string> seen;  // processes: a job answers at several ports
   bool was_refused = false, is_of_another_user = false;
-  for (auto& future : answers) {
-    Answer answer = future.get();
+  for (Answer& answer : answers) {
     was_refused |= answer.was_refused;
     is_of_another_user |= answer.is_of_another_user;
     if (answer.report.is_null()) continue;
@@ -145,16 +190,17 @@ Json ask_all(const std::string& place, const tersum::Config& config) {
     if (is_new) jobs.push_back(std::move(answer.report));
   }
   if (!jobs.empty()) return jobs;
-  if (is_of_another_user && !was_refused)
-    throw tersum::Error(tersum::Code::System, "the jobs at " + host + " belong to other users");
-  throw tersum::Error(
-      tersum::Code::System,
-      was_refused ? "a job at " + host + " refuses the secret: set TERSUM_SECRET to the job's"
-                  : "no job answers at " + host + ", ports " + std::to_string(first) + " to " +
-                        std::to_string(last) +
-                        ": name a host with one of its ranks, and let these ports through its "
-                        "firewall. A job on one host, or a process group without "
-                        "TERSUM_SECRET, answers only there");
+  const std::string where = is_here ? "on this machine" : "at " + host;
+  std::string problem = "no job answers " + where + ", at the ports " + std::to_string(first) +
+                        " to " + std::to_string(last) + ": name a host with one of its ranks";
+  problem += is_here
+                 ? ", or set the job's TERSUM_STATUS_PORT"
+                 : ", and let these ports through its firewall. A job on one host, or a process "
+                   "group without TERSUM_SECRET, answers only there";
+  if (is_of_another_user) problem = "the jobs " + where + " belong to other users";
+  if (was_refused)
+    problem = "a job " + where + " refuses the secret: set TERSUM_SECRET to the job's";
+  throw tersum::Error(tersum::Code::System, problem);
 }
 
 /// Names come from programs: they must not steer the terminal, or begin a line of their own.
@@ -193,6 +239,34 @@ std::string doing(const Json& rank) {
          decimal(last.at("seconds_ago"), "s") + " ago";
 }
 
+std::string ends_of(const Json& link) {
+  return "rank " + link.at("from").dump() + " to rank " + link.at("to").dump();
+}
+
+/// Prints who is slow now, and the figures that show it.
+void print_slowness(const Json& job) {
+  const Json &verdict = job.at("slow_now"), &rank = job.at("slowest_rank");
+  std::string text = "not known before the job has made a few steps";
+  if (verdict == "nobody") text = "nobody; no rank is late, and no link stands out";
+  if (verdict == "rank") text = "rank " + rank.at("rank").dump() + " is late with its calls";
+  if (verdict == "link") {
+    text = "the link from " + ends_of(job.at("slowest_link")) + " is far slower than the others";
+    if (rank.is_null()) text += ", and no rank is late";
+  }
+  std::printf("slow now: %s\n", text.c_str());
+  if (!rank.is_null()) {
+    std::printf("slowest rank: %d; the others have waited %s longer within the last %s\n",
+                rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s").c_str(),
+                decimal(rank.at("seconds"), "s").c_str());
+  }
+  if (const Json& recent = job.at("recent"); !recent.is_null()) {
+    std::printf(
+        "communication: each rank has had a call in flight for at least %s of the last %s\n",
+        decimal(recent.at("least_wait_seconds"), "s").c_str(),
+        decimal(recent.at("seconds"), "s").c_str());
+  }
+}
+
 void print_summary(const Json& job) {
   for (const Json& stuck : job.at("stuck")) {
     const Json& last = stuck.at("last_call");
@@ -201,17 +275,14 @@ void print_summary(const Json& job) {
                 last.is_null() ? "no call of it is known"
                                : ("its last call is " + printable(last)).c_str());
   }
-  if (const Json& rank = job.at("slowest_rank"); !rank.is_null() && job.at("stuck").empty()) {
-    std::printf("slowest rank: %d; others have waited up to %s longer\n",
-                rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s").c_str());
-  }
+  if (job.at("stuck").empty()) print_slowness(job);
   if (const Json& link = job.at("slowest_link"); !link.is_null()) {
     const double rate = link.at("bytes_per_second");
-    std::printf("slowest link: rank %d to rank %d over %s; %sround trip %s\n",
-                link.at("from").get<int>(), link.at("to").get<int>(),
+    std::printf("slowest link: %s over %s; %sround trip %s%s\n", ends_of(link).c_str(),
                 printable(link.at("route")).c_str(),
                 rate > 0 ? decimal(rate * 8e-6, "Mbit/s, ").c_str() : "",
-                decimal(link.at("round_trip_seconds").get<double>() * 1e3, "ms").c_str());
+                decimal(link.at("round_trip_seconds").get<double>() * 1e3, "ms").c_str(),
+                link.at("is_slow") == true ? "; far slower than the others" : "");
   }
   const auto megabytes = [&](const char* name) {
     return decimal(job.at("bytes").at(name).get<double>() * 1e-6, "MB");
@@ -239,11 +310,11 @@ int run(int count, char** arguments) {
       "the secret from ~/.tersum-secret, or from your ranks on this machine. Exit status: 0 if a "
       "job\n"
       "has answered, 1 if none has, 2 for wrong arguments.");
-  std::string place = "127.0.0.1";
+  std::string place = kLoopback;
   bool as_json = false;
   app.add_option("host", place,
-                 "any host of the job; host:port if the job has its own TERSUM_STATUS_PORT")
-      ->capture_default_str();
+                 "any host of the job, by default this machine; host:port if the job has its own "
+                 "TERSUM_STATUS_PORT");
   app.add_flag("--json", as_json, "print one JSON document");
   try {
     app.parse(count, arguments);

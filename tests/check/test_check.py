@@ -26,6 +26,10 @@ def run(*command, **variables):
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600)
 
 
+def exact(time):
+    return _verdict.Measured(time, time, time)
+
+
 def verdicts(report):
     return dict(re.findall(r"(?m)^(\w+): (passed|FAILED)", report))
 
@@ -92,7 +96,7 @@ def test_the_gain_is_large_on_a_slow_link_and_small_on_a_fast_one():
     [((3200, 430), True), ((120, 100), False), ((300, 500), False), ((8, 1), False)],
 )
 def test_the_verdict_is_one_sentence_that_agrees_with_its_times(exchanges_ms, pays):
-    sentence = _verdict.verdict(SPEC, "nccl", 1e8, 200, exchanges_ms)
+    sentence = _verdict.verdict(SPEC, "nccl", 1e8, 200, tuple(map(exact, exchanges_ms)))
     ours, theirs = map(int, re.search(r"about (\d+) ms, against (\d+) ms", sentence).groups())
     assert sentence.count(".") == 1 and sentence.endswith("with nccl.")
     assert ("does not pay" not in sentence) == pays == (theirs > 1.05 * ours)
@@ -103,13 +107,15 @@ def test_the_verdict_is_one_sentence_that_agrees_with_its_times(exchanges_ms, pa
     ("exchanges_ms", "bits"), [((40, 20, 10), 4), ((240, 125, 70), 2), ((4000, 2100, 1200), 1)]
 )
 def test_it_advises_no_fewer_bits_than_the_link_needs(exchanges_ms, bits):
-    line = _verdict.widths(200, dict(zip((4, 2, 1), exchanges_ms)))
-    assert f"fewer bits than {bits} would gain little" in line
+    line = _verdict.widths(200, dict(zip((4, 2, 1), map(exact, exchanges_ms))))
+    assert (
+        f"fewer bits than {bits} would" if bits > 1 else "bits=1 is clearly the fastest"
+    ) in line
     assert ("can raise the loss" in line) == (bits < 4)
 
 
 def link_between_hosts(rank):
-    words = ["--backend=gloo", "--parameters=300000", "--dtype=bfloat16"]
+    words = ["--backend=gloo", "--parameters=300000", "--dtype=bfloat16", "--limit=20"]
     check = _parts.Job(tersum.check._parser().parse_args(words))
     check._backend_name, check._hosts = "gloo", [[0], [1]]
     check._tersum = _parts._groups.backend_of()
@@ -122,7 +128,7 @@ def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
     report = run_ranks(link_between_hosts, hosts="ab")[0]
     assert re.search(r"one flow carries \S+ Gbit/s, and the whole link \S+ Gbit/s", report)
     assert "0.5722 MiB in bfloat16, between hosts" in report and "TERSUM_AUTO=preset:lean" in report
-    assert "ms with lean:bits=1; fewer bits than" in report
+    assert "ms with lean:bits=1; " in report and "noise" in report
     assert report.splitlines()[-1].endswith("ms with gloo.")
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.check import _machine, _parser, _parts, _supervisor, _verdict, main
+from tersum.torch import _trial
 
 
 @pytest.mark.parametrize(
@@ -88,16 +89,20 @@ def test_a_part_that_is_stopped_or_too_slow_fails_even_if_it_ends_afterwards(cap
         assert reported(capsys, "1", events, limit) == (lines, 1, [signal.SIGUSR1])
 
 
+def exact(*times):
+    return [_verdict.Measured(one, one, one) for one in times]
+
+
 def test_a_step_is_the_forward_pass_the_longer_of_the_rest_and_a_layer_of_the_shorter():
     assert _verdict.step_ms(360, 48) == pytest.approx(120 + 240 + 2)
     assert _verdict.step_ms(360, 1000) == pytest.approx(120 + 1000 + 10)
-    assert _verdict.verdict("sign", "gloo", 2.5e6, 360, (1000, 48)) == (
+    assert _verdict.verdict("sign", "gloo", 2.5e6, 360, exact(1000, 48)) == (
         "sign pays here: with 2.5 million parameters and 360 ms of computing, a step would take "
         "about 362 ms, against 1130 ms with gloo."
     )
     for dense, answer in (104, "sign does not pay"), (106, "sign pays"):
-        assert _verdict.verdict("sign", "gloo", 1, 0, (dense, 100)).startswith(answer)
-    assert "fewer bits than 2 " in _verdict.widths(0, {4: 106, 2: 104, 1: 100})
+        assert _verdict.verdict("sign", "gloo", 1, 0, exact(dense, 100)).startswith(answer)
+    assert "fewer bits than 2 " in _verdict.widths(0, dict(zip((4, 2, 1), exact(106, 104, 100))))
 
 
 def test_other_widths_are_timed_only_for_lean():
@@ -106,6 +111,77 @@ def test_other_widths_are_timed_only_for_lean():
         assert _parts.Job(SimpleNamespace(compressor=spec))._widths() == widths, spec
     with pytest.raises(_machine.CheckError, match="no estimate without the times"):
         list(_parts.Job(SimpleNamespace(compressor="lean")).gain())
+
+
+def report_of(spec, rounds, *words):
+    """Returns the lines of link and gain, and the specs of each trial, for times in ms."""
+    options = _parser().parse_args([f"--compressor={spec}", "--parameters=1e6", *words])
+    check, tried = _parts.Job(options), []
+
+    def trial(shape):
+        tried.append(shape.specs)
+        ways = _trial.REDUCE, "none", *shape.specs
+        times = {way: rounds[way][(len(tried) - 1) % len(rounds[way])] for way in ways}
+        return SimpleNamespace(seconds={way: ms / 1e3 / 4e6 for way, ms in times.items()})
+
+    check._backend_name, check._hosts = "gloo", [[0], [1]]
+    check._tersum, check._all_gather = SimpleNamespace(size=lambda: 2), lambda own: [own, own]
+    check._try, check._compare_flows = trial, lambda: ""
+    return "\n".join([*check.link(), *check.gain()]), tried
+
+
+QUIET = {
+    _trial.REDUCE: [8000, 8100],
+    "none": [7900],
+    "lean:bits=4": [1200, 1210],
+    "lean:bits=3": [900],
+    "lean:bits=2": [600, 610],
+    "lean:bits=1": [650, 660],
+}
+
+
+@pytest.mark.parametrize(
+    ("spec", "bits"),
+    [
+        *((spec, "421") for spec in ("preset:lean", "lean", " Lean : bits = 4", "PRESET:Lean")),
+        ("preset:tune", "241"),
+        ("lean:bits=3", "3421"),
+        (" None", ""),
+    ],
+)
+def test_each_compressor_is_timed_once_in_a_round_however_it_is_spelled(spec, bits):
+    report, tried = report_of(spec, QUIET)
+    assert tried == [tuple(f"lean:bits={n}" for n in bits)] * 5
+    assert report.count("ms with Tersum") == (2 if bits else 1)
+    if bits[:1] not in ("", "3"):
+        step = re.search(r"would take about (\d+) ms, against", report)[1]
+        assert f"{step} ms with lean:bits={bits[0]}" in report
+
+
+def test_differences_beyond_the_noise_get_advice():
+    report, _ = report_of("preset:lean", QUIET)
+    assert "fewer bits than 2 would gain little" in report and "within the noise" not in report
+    assert "would compress this model" in report and "preset:lean pays here" in report
+
+
+def test_widths_within_the_noise_get_no_advice_but_a_clear_gain_does():
+    noisy = {"lean:bits=4": [672, 1403], "lean:bits=2": [1183, 707], "lean:bits=1": [500, 900]}
+    report, _ = report_of("preset:lean", {**QUIET, **noisy})
+    assert "which width is best lies within the noise" in report and "fewer bits" not in report
+    assert "(rounds: 672.0 to 1403.0 ms)" in report and "preset:lean pays here" in report
+
+
+@pytest.mark.parametrize("backend", [[900, 2000, 2000], [2000, 900, 900]])
+def test_a_gain_within_the_noise_gets_no_verdict(backend):
+    report, _ = report_of("preset:lean", {**QUIET, _trial.REDUCE: backend, "none": [2000]})
+    assert "the gain of preset:lean lies within the noise" in report and " pay" not in report
+    assert "would decide by chance" in report
+
+
+def test_a_single_round_gets_no_advice():
+    report, tried = report_of("preset:lean", QUIET, "--limit=1e-12")
+    assert len(tried) == 1 and "raise --limit" in report
+    assert report.count("within the noise") == 3 and not re.search(r"\b(nan|inf)\b", report)
 
 
 def described(rank):

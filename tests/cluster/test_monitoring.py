@@ -29,11 +29,10 @@ def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
 
     def report():
         (answer,) = json.loads(status(desk, "10.9.0.1", "--json", **SECRET))["jobs"]
-        # The slowest rank has waited least since the start, which may be another one at first.
-        is_slowest = how != "sleep" or (answer["slowest_rank"] or {}).get("rank") == stuck
-        return is_slowest and [one["rank"] for one in answer["stuck"]] == [stuck] and answer
+        return [one["rank"] for one in answer["stuck"]] == [stuck] and answer
 
     answer = wait_until(report)
+    assert how != "sleep" or answer["slowest_rank"]["rank"] == stuck
     assert re.fullmatch(r"barrier #\d+", answer["stuck"][0]["last_call"])
     others = [rank for rank in answer["ranks"] if rank["rank"] != stuck]
     assert len(others) == 7 and all(rank["step"] == 3 for rank in others)
@@ -48,6 +47,80 @@ def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     nodes[stuck % 2].run("kill -CONT -1")
     job[stuck].child.send_signal(signal.SIGCONT)  # nsenter stops with its child
     all_is_well(job)
+
+
+def await_verdict(host, slow_now, rank=None):
+    """Returns the job's report once it has this verdict. A busy machine may delay any rank."""
+    reports = []
+
+    def has_come():
+        reports.extend(json.loads(status(host, "--json", **SECRET))["jobs"])
+        late = (reports[-1]["slowest_rank"] or {}).get("rank")
+        return (reports[-1]["slow_now"], late) == (slow_now, rank)
+
+    wait_until(has_come, lambda: reports[-1])
+    return reports[-1]
+
+
+@pytest.mark.parametrize("calls", ["exchange", "all_reduce", "named"])
+def test_status_follows_the_late_rank(cluster, calls):
+    (node,) = cluster.lan(1)
+    job = start_job([node] * 3, "rank.py", f"late:{calls}", **SECRET)
+    for rank in job:
+        rank.wait_for("is running")
+    for late in 0, 2:
+        (cluster.folder / f"late-{late}").touch()
+        assert await_verdict(node, "rank", late)["slowest_rank"]["seconds_behind"] > 0
+        wait_until(lambda late=late: f"slow now: rank {late} is late" in status(node, **SECRET))
+        (cluster.folder / f"late-{late}").unlink()
+    await_verdict(node, "nobody")
+    (cluster.folder / "go").touch()
+    all_is_well(job)
+
+
+@pytest.mark.parametrize(
+    ("calls", "links"), [("exchange", "1gbit; 2=10mbit"), ("all_reduce", "2=10mbit")]
+)
+def test_status_blames_no_rank_for_a_slow_link(cluster, calls, links):
+    (node,) = cluster.lan(1)
+    job = start_job([node] * 3, "rank.py", f"late:{calls}", TERSUM_EMULATE=links, **SECRET)
+    for rank in job:
+        rank.wait_for("is running")
+    link = await_verdict(node, "link")["slowest_link"]
+    assert link["from"] == 2 and link["is_slow"]
+    wait_until(lambda: "slow now: the link from rank 2 to" in status(node, **SECRET))
+    (cluster.folder / "go").touch()
+    all_is_well(job)
+
+
+def test_status_finds_jobs_that_listen_only_at_one_interface_of_its_host(cluster):
+    nodes = cluster.lan(2)
+    nodes[0].plug("eth1", nodes[1], "eth1")
+    for number, node in enumerate(nodes, 1):
+        node.run(f"ip address add fd00::{number}/64 dev eth1 nodad")
+    jobs = [
+        start_job(
+            nodes,
+            "rank.py",
+            "until_go",
+            root=root,
+            TERSUM_JOB=name,
+            TERSUM_INTERFACE=name,
+            **SECRET,
+        )
+        for name, root in (("eth0", "10.9.0.1:29500"), ("eth1", "[fd00::1]:29700"))
+    ]
+    for rank in jobs[0] + jobs[1]:
+        rank.wait_for("is running")
+    for place in (), ("localhost",), ("127.0.0.1:28040",):
+        text = status(nodes[1], *place, TERSUM_INTERFACE="absent", **SECRET)
+        assert sorted(re.findall(r"(?m)^job (\w+), 2 ranks", text)) == ["eth0", "eth1"]
+    listeners = re.findall(r"(\S+):280\d\d\s", nodes[1].run("ss -ltn"))
+    assert sorted(listeners) == ["10.9.0.2", "[fd00::2]"]
+    (cluster.folder / "go").touch()
+    for job in jobs:
+        all_is_well(job)
+    assert "firewall" not in status(nodes[1], passes=False)
 
 
 def test_status_shows_only_the_jobs_whose_secret_it_has(cluster):

@@ -130,6 +130,15 @@ TEST(FlowBalance, FollowsAFlowThatSlowsDownAndRecovers) {
   }
 }
 
+TEST(FlowBalance, ReportsTheRateOfTheLastSeconds) {
+  Simulation link(std::vector(3, 5e6), 100e-6);
+  for (const double rate : {5e6, 1e6, 5e6}) {
+    link.rates.assign(3, rate);
+    link.run(8, 1 << 20, 8);
+    EXPECT_NEAR(link.balance.bytes_per_second(), 3 * rate, 0.5 * rate);
+  }
+}
+
 TEST(FlowBalance, KeepsLittleInFlightOnASlowLinkAndEnoughOnALongOne) {
   Simulation slow(std::vector(12, 1e6), 100e-6);
   slow.run(2, 1 << 20, 16);

@@ -18,6 +18,8 @@ constexpr double kShortestHorizon = 0.02;
 constexpr double kMemory = 4;
 /// A flow is remembered for longer, because a limited one is fast for a moment after a rest.
 constexpr double kMemoryOfAFlow = 16;
+/// The rate that operators see is that of two such intervals.
+constexpr std::chrono::seconds kRecentInterval{2};
 /// What is left of the link's rate after each sample that is lower.
 constexpr double kRateDecay = 0.8;
 /// What is assumed of each flow at first. A few pieces outweigh it.
@@ -171,7 +173,12 @@ void FlowBalance::on_arrived(const Cut& piece, Clock::time_point sent, double pe
   clock_offset_ = std::clamp(clock_offset_.value_or(latest), latest - delay, latest);
   late_.add(bytes * (latest - *clock_offset_), busy, memory);
 
-  for (Sums* sums : {&sample_, &total_}) *sums = {sums->bytes + bytes, sums->seconds + busy};
+  if (now - newer_since_ >= balance::kRecentInterval) {
+    older_ = std::exchange(newer_, {});
+    newer_since_ = now;
+  }
+  for (Sums* sums : {&sample_, &total_, &newer_})
+    *sums = {sums->bytes + bytes, sums->seconds + busy};
   if (sample_.seconds < 2 * horizon()) return;
   link_rate_ = std::max(link_rate_ * balance::kRateDecay, sample_.bytes / sample_.seconds);
   sample_ = {};
@@ -180,7 +187,8 @@ void FlowBalance::on_arrived(const Cut& piece, Clock::time_point sent, double pe
 double FlowBalance::bytes_per_second() const noexcept {
   constexpr double kEnoughBytes = 1 << 20, kEnoughSeconds = 0.01;
   const bool is_known = total_.bytes >= kEnoughBytes && total_.seconds >= kEnoughSeconds;
-  return is_known ? total_.bytes / total_.seconds : 0;
+  const double seconds = older_.seconds + newer_.seconds;
+  return is_known && seconds > 0 ? (older_.bytes + newer_.bytes) / seconds : 0;
 }
 
 }  // namespace tersum::transport

@@ -49,7 +49,8 @@ class FlowBalance {
 
   /// The most bytes that are in flight, but for the last piece.
   std::size_t window() const noexcept;
-  /// Of all flows, while there was something to send. 0 until enough has been sent to tell.
+  /// Of all flows in the last seconds, while there was something to send. 0 until enough has been
+  /// sent to tell.
   double bytes_per_second() const noexcept;
 
  private:
@@ -89,6 +90,8 @@ class FlowBalance {
   bool has_shared_ = false;
   Backlog backlog_;
   Sums sample_, total_;
+  Sums older_, newer_;  // the last two intervals
+  Clock::time_point newer_since_{};
   double link_rate_ = 0;
   std::optional<double> shortest_delay_;
   std::optional<double> clock_offset_;  // ours less the peer's, by the quickest acknowledgement

@@ -9,6 +9,7 @@ import math
 import os
 import re
 import socket
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,22 +18,41 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from .. import __version__, _devices
+from .._library import Error
 from ..compare.text import Model, batch_of, read_text
 from ..torch import _groups, _link, _trial, compress, overlap, statistics
 from ..torch._attach.estimates import choices
-from ..torch._attach.estimates.choices import NONE, PLAIN, Choices, Facts
+from ..torch._attach.estimates.choices import BACKEND, NONE, PLAIN, Choices, Facts
 from ..torch._attach.sizes import GradientSizes
+from ..torch._compressed import compressed_bytes
 from ..torch._counters import _own_host
 from ..torch._replicas import digest
 from ..torch._votes import Objection, Voters
 from ..torch._weights import DELTA, DELTA_ON_GPU
 from ._machine import CheckError
-from ._verdict import verdict, widths
+from ._verdict import Measured, verdict, widths
 
 _CPU = torch.device("cpu")
 _LOSS_TOLERANCE = 0.05
 _CHECKED_BYTES = 1 << 20
 _WIDTHS = (4, 2, 1)  # These bit widths of lean are compared whenever lean is checked.
+# The link is timed in so many rounds, as far as they fit into these shares of the time limit.
+_ROUND_LIMITS = (math.inf, 0.7, 0.5, 0.3, 0.3)
+
+
+def _plain_spec(spec: str) -> str:
+    """Returns "none" or "lean:bits=N" for each spelling of these, and other specs as they are."""
+    words = "".join(spec.lower().split())
+    if words == NONE:
+        return NONE
+    if not re.fullmatch(r"preset:(lean|tune)|lean(:[^+|]*)?", words):
+        return spec
+    sample = torch.empty(4096, dtype=torch.float32, device=_CPU)
+    by_size = {compressed_bytes(f"lean:bits={n}", sample): f"lean:bits={n}" for n in range(1, 5)}
+    try:
+        return by_size[compressed_bytes(spec, sample)]
+    except Error:  # The trial reports what is wrong with it.
+        return spec
 
 
 class Job:
@@ -48,7 +68,8 @@ class Job:
         self._device, self._backend_name = _CPU, ""
         self._hosts: list[list[int]] = []  # the ranks of each host
         self._tersum: Any = None  # Tersum's backend
-        self._facts: Facts | None = None  # of the user's model, with the trial's times
+        self._facts: Facts | None = None  # of the user's model
+        self._seconds: dict[str, Measured] = {}  # for each byte of it, by plain spec or other way
 
     def _all_gather(self, value: Any) -> list[Any]:
         """Returns the `value` of every rank, in rank order. This is a collective call."""
@@ -118,7 +139,7 @@ class Job:
 
         It yields each average's relative error against that of the user's backend.
         """
-        specs = (self._spec,) if self._spec != NONE else ()
+        specs = (self._spec,) if _plain_spec(self._spec) != NONE else ()
         replicated = _trial.Shape(torch.float32, _CHECKED_BYTES, specs)
         sharded = replicated._replace(dtype=torch.bfloat16, is_scattered=True, is_all_reduced=False)
         if len(self._hosts) > 1:
@@ -189,10 +210,9 @@ class Job:
     def _widths(self) -> tuple[int, ...]:
         """Returns the bits per element at which the compressor `lean` is also timed: 4, 2 and 1.
 
-        The result is empty unless --compressor is preset:lean, preset:tune, lean or lean:bits=N.
+        The result is empty unless --compressor is some spelling of lean:bits=N.
         """
-        is_lean = re.fullmatch(r"preset:(lean|tune)|lean(:bits=\d)?", self._spec.strip())
-        return _WIDTHS if is_lean else ()
+        return _WIDTHS if re.fullmatch(r"lean:bits=\d", _plain_spec(self._spec)) else ()
 
     def _compare_flows(self) -> str:
         """Returns a report line with the bandwidth between hosts, as the launcher measures it.
@@ -211,29 +231,53 @@ class Job:
         whole = 8e-9 * _link.measure(self._tersum, self._hosts).rate
         return f"one flow carries {one:.3g} Gbit/s, and the whole link {whole:.3g} Gbit/s"
 
+    def _time_in_rounds(self, shape: _trial.Shape, begin: float) -> list[dict[str, float]]:
+        """Returns the seconds of several trials, each of which times all ways. This is collective.
+
+        begin: when the time limit has begun, by time.monotonic().
+        """
+        rounds: list[dict[str, float]] = []
+        predicted = 0.0  # the seconds from `begin` to the end of another round
+        for share in _ROUND_LIMITS:
+            if predicted > share * self._options.limit:
+                break
+            before = time.monotonic()
+            _trial.forget()
+            rounds.append(self._try(shape).seconds)
+            predicted = max(self._all_gather(2 * time.monotonic() - before - begin))
+        return rounds
+
     def link(self) -> Iterator[str]:
         """Runs the trial for the user's model, and yields its times scaled to the whole model.
 
         With several hosts it first compares the bandwidth of one TCP connection with that of all.
         """
         options, hosts, ranks = self._options, len(self._hosts), self._tersum.size()
+        begin, own = time.monotonic(), _plain_spec(self._spec)
         if hosts > 1:
             yield self._compare_flows()
         dtype, count = getattr(torch, options.dtype), math.ceil(options.parameters)
         size = count * dtype.itemsize
-        specs = dict.fromkeys([self._spec, *(f"lean:bits={bits}" for bits in self._widths())])
+        specs = dict.fromkeys([own, *(f"lean:bits={bits}" for bits in self._widths())])
         specs.pop(NONE, None)
-        seconds = self._try(_trial.Shape(dtype, size, tuple(specs))).seconds
+        rounds = self._time_in_rounds(_trial.Shape(dtype, size, tuple(specs)), begin)
+        self._seconds = {way: Measured.of([one[way] for one in rounds]) for way in rounds[0]}
         gradients = GradientSizes(count, size, False, self._device != _CPU)
-        self._facts = Facts(hosts, ranks, gradients, None, 1, ranks // hosts, seconds=seconds)
+        self._facts = Facts(hosts, ranks, gradients, None, 1, ranks // hosts)
         links = hosts if hosts > 1 else ranks
         gigabits = 8e-9 * 2 * (links - 1) / links  # the least that each link carries for a byte
         between = "hosts" if hosts > 1 else "the ranks of one host"
         yield f"all-reduce of {size / 2**20:.4g} MiB in {options.dtype}, between {between}:"
-        for name, way in (self._backend_name, _trial.REDUCE), ("Tersum, dense", NONE):
-            rate = gigabits / seconds[way]
-            yield f"  {1e3 * size * seconds[way]:.1f} ms with {name}: {rate:.3g} Gbit/s"
-        yield f"  {1e3 * size * seconds[self._spec]:.1f} ms with Tersum, {self._spec}"
+        names = {own: f"Tersum, {self._spec}", NONE: "Tersum, dense"}
+        for way in dict.fromkeys([_trial.REDUCE, NONE, own]):
+            median, times = self._seconds[way].median, [1e3 * size * one[way] for one in rounds]
+            rate = f": {gigabits / median:.3g} Gbit/s" if way in (_trial.REDUCE, NONE) else ""
+            line = f"  {1e3 * size * median:.1f} ms with {names.get(way, self._backend_name)}{rate}"
+            yield f"{line} (rounds: {min(times):.1f} to {max(times):.1f} ms)"
+        if len(rounds) == 1:
+            yield "there was time for only one round, so the noise is not known: raise --limit"
+        else:
+            yield f"these are medians of {len(rounds)} rounds, whose spread is the noise"
 
     def gain(self) -> Iterator[str]:
         """Yields report lines that estimate whether compression would speed up a training step.
@@ -242,19 +286,30 @@ class Job:
         """
         if (facts := self._facts) is None:
             raise CheckError("there is no estimate without the times of the link")
+        own = _plain_spec(self._spec)
+        medians, lows, highs = (dict(zip(self._seconds, x)) for x in zip(*self._seconds.values()))
 
-        def milliseconds(spec: str) -> float:
-            """Returns the time of a step's exchange with this compressor."""
-            return 1e3 * choices.step_seconds(facts, Choices(spec, NONE, NONE))
+        def milliseconds(spec: str) -> Measured:
+            """Returns the time of a step's exchange with this compressor, or with the backend."""
+            chosen = Choices(spec, NONE, NONE)
+            cases = (facts._replace(seconds=one) for one in (medians, lows, highs))
+            median, low, high = (1e3 * choices.step_seconds(one, chosen) for one in cases)
+            return Measured(median, low, math.inf if math.isnan(high) else high)  # 0 times infinity
+
+        def is_left_alone(ours: dict[str, float], theirs: dict[str, float]) -> bool:
+            """Returns TERSUM_AUTO's choice for these times of Tersum and of the backend."""
+            case = facts._replace(seconds={**ours, _trial.REDUCE: theirs[_trial.REDUCE]})
+            return choices.best_of(case, choices.offers(case, own, Choices())) == PLAIN
 
         if self._widths():
             times = {bits: milliseconds(f"lean:bits={bits}") for bits in self._widths()}
             yield widths(self._options.compute_ms, times)
-        is_left = choices.best_of(facts, choices.offers(facts, self._spec, Choices())) == PLAIN
-        action = "leave this model alone" if is_left else "compress this model"
+        action = "decide by chance, since its choice lies within the noise"
+        if (is_left := is_left_alone(lows, highs)) == is_left_alone(highs, lows):
+            action = "leave this model alone" if is_left else "compress this model"
         yield f"under DDP, TERSUM_AUTO={self._spec} would {action}"
         model = self._options.parameters, self._options.compute_ms
-        exchanges = 1e3 * choices.plain_seconds(facts), milliseconds(self._spec)
+        exchanges = milliseconds(BACKEND), milliseconds(own)
         yield verdict(self._spec, self._backend_name, *model, exchanges)
 
     def leave(self) -> Iterator[str]:

@@ -102,6 +102,36 @@ const Candidate* best_sync(const std::vector<Candidate>& candidates, const Candi
   return nullptr;
 }
 
+/// Sets the ranking's slow rank if there is one, and puts it first in the advice. `best` is the
+/// method that is advised so far.
+void respect_slowest(Ranking& ranking, const SlowestRank& slowest, const Candidate& best,
+                     const planner::Forecast& dense, const Config& config) {
+  constexpr double kMuchLonger = 1.2;
+  planner::Advice& advice = ranking.advice;
+  const double behind_ms = slowest.compute_ms - slowest.usual_ms;
+  if (slowest.compute_ms <= kMuchLonger * slowest.usual_ms ||
+      behind_ms < (1 - kWorthIt) * advice.dense_ms)
+    return;
+  ranking.slow_rank = slowest;
+  const std::string rank = "rank " + std::to_string(slowest.rank);
+  const std::string finding = rank + " computes for " + in_ms(slowest.compute_ms) +
+                              " ms in a step, and the median rank for " + in_ms(slowest.usual_ms) +
+                              " ms.";
+  const double saved_ms = advice.dense_ms - best.step_ms;
+  if (saved_ms > behind_ms) {
+    advice.text += " These times include a slow rank: " + finding;
+    return;
+  }
+  advice = planner::advise({dense}, config);
+  ranking.sync.clear();
+  advice.reason = "dense: " + finding;
+  advice.text = advice.reason + " Find out why " + rank +
+                " is slow, and then plan again: all ranks wait for it, so a step takes " +
+                in_ms(advice.dense_ms) +
+                " ms, and a lossy method would gain less than that rank costs.";
+  if (!advice.settings.empty()) advice.text += " Set" + planner::listed(advice.settings) + ".";
+}
+
 }  // namespace
 
 std::string with_optimizer(const std::string& optimizer) {
@@ -128,7 +158,7 @@ std::string describe_evidence(const Finding& finding, const std::string& optimiz
 
 Ranking rank_methods(std::vector<Candidate> candidates,
                      const std::vector<planner::Forecast>& forecasts, const std::string& optimizer,
-                     const Config& config) {
+                     const Config& config, const SlowestRank& slowest) {
   std::vector<planner::Forecast> allowed;
   for (std::size_t i = 0; i < forecasts.size(); ++i) {
     Candidate& candidate = candidates.at(i);
@@ -154,7 +184,9 @@ Ranking rank_methods(std::vector<Candidate> candidates,
                   sync->spec + "\")." + evidence_sentence(*sync, optimizer) + " Without sync(), " +
                   advice.text;
   }
-  advice.text += passed_over(candidates, (sync != nullptr ? *sync : compressor).step_ms, optimizer);
+  const Candidate& best = sync != nullptr ? *sync : compressor;
+  advice.text += passed_over(candidates, best.step_ms, optimizer);
+  respect_slowest(ranking, slowest, best, forecasts.front(), config);
 
   for (Candidate& candidate : candidates) {
     if (candidate.finding.verdict != Verdict::Trains) continue;

@@ -7,6 +7,7 @@
 
 #include "src/planner/forecast.hpp"
 #include "src/tools/plan/evidence.hpp"
+#include "src/tools/plan/trace_file.hpp"
 
 namespace tersum::tools {
 
@@ -32,13 +33,16 @@ struct Ranking {
   std::string sync = {};
   /// The best compressor and its settings. Its text tells of all: sync(), evidence, what loses.
   planner::Advice advice = {};
+  /// The rank that computes much longer than the others, if there is one.
+  std::optional<SlowestRank> slow_rank = {};
 };
 
 /// `candidates` has the compressors of `forecasts` first, in their order, and then plans for sync().
 /// A method is advised only if it trains; a named one unless it loses with a known `optimizer`.
+/// None is advised while the `slowest` rank costs more time than the best method would save.
 Ranking rank_methods(std::vector<Candidate> candidates,
                      const std::vector<planner::Forecast>& forecasts, const std::string& optimizer,
-                     const Config& config);
+                     const Config& config, const SlowestRank& slowest);
 
 /// "with AdamW"
 std::string with_optimizer(const std::string& optimizer);

@@ -3,9 +3,6 @@
 #include <algorithm>
 #include <cstdio>
 #include <nlohmann/json.hpp>
-#include <sstream>
-
-#include "src/tools/picture.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -82,6 +79,11 @@ void print_ranking(const Ranking& ranking) {
   }
 }
 
+ordered_json json_of(const std::optional<SlowestRank>& slow) {
+  if (!slow) return {};
+  return {{"rank", slow->rank}, {"compute_ms", slow->compute_ms}, {"usual_ms", slow->usual_ms}};
+}
+
 ordered_json json_of(const Ranking& ranking) {
   ordered_json methods = ordered_json::array();
   for (const Candidate& one : ranking.candidates) {
@@ -104,22 +106,6 @@ ordered_json json_of(const Ranking& ranking) {
                        {"evidence", std::move(evidence)}});
   }
   return methods;
-}
-
-// ---- picture ----
-
-constexpr const char* kColours[] = {"#666666", "#56b4e9", "#0072b2", "#7a5195",
-                                    "#cc79a7", "#e69f00", "#a6761d", "#1b1b1b",
-                                    "#9a9a9a", "#8fbc5a", "#d55e00", "#009e73"};
-constexpr double kLeft = 60, kTop = 60, kPlotHeight = 320, kBarWidth = 11, kGap = 26;
-
-/// `text` broken at blanks into lines of about `width` letters.
-std::vector<std::string> lines_of(const std::string& text, std::size_t width) {
-  std::vector<std::string> lines(1);
-  std::istringstream words(text);
-  for (std::string word; words >> word; lines.back() += word + " ")
-    if (!lines.back().empty() && lines.back().size() + word.size() > width) lines.emplace_back();
-  return lines;
 }
 
 }  // namespace
@@ -187,6 +173,7 @@ void print_json(const Report& report) {
                                  {"gradients", report.layers.size()},
                                  {"megabytes", megabytes(report)},
                                  {"compute_ms", compute_ms(report)},
+                                 {"slow_rank", json_of(report.ranking.slow_rank)},
                                  {"compressors", std::move(compressors)},
                                  {"optimizer", or_null(report.ranking.optimizer)},
                                  {"ranking", json_of(report.ranking)},
@@ -198,50 +185,6 @@ void print_json(const Report& report) {
                                    {"step_ms", advice.step_ms},
                                    {"dense_ms", advice.dense_ms}}}};
   std::printf("%s\n", document.dump(2, ' ', false, ordered_json::error_handler_t::replace).c_str());
-}
-
-void write_svg(const Report& report, const std::string& path) {
-  const std::vector<Row> rows = rows_of(report);
-  double longest = 0;
-  for (const Row& row : rows)
-    for (const auto& step : row.steps) longest = std::max(longest, in_milliseconds(step.iteration));
-  const double group = kBarWidth * static_cast<double>(rows.size()) + kGap;
-  const double right = kLeft + group * static_cast<double>(report.forecasts.size());
-  const double base = kTop + kPlotHeight, scale = kPlotHeight / std::max(longest, 1e-9);
-
-  const auto advice = lines_of(report.ranking.advice.text, static_cast<std::size_t>(right / 6));
-  Picture picture(right + 140, base + 54 + 16 * static_cast<double>(advice.size()));
-  picture.text(kLeft, 24, "Milliseconds a step: " + report.trace, 16);
-  picture.text(kLeft, 42,
-               report.network + ". Grey line: computing alone. Black: no schedule is faster.");
-  for (int tick = 0; tick <= 4; ++tick) {
-    const double ms = longest * tick / 4;
-    char label[32];
-    std::snprintf(label, sizeof label, "%.4g", ms);
-    picture.line(kLeft, right, base - ms * scale, "#e2e2e2");
-    picture.text(kLeft - 6, base - ms * scale + 4, label, 11, "end");
-  }
-  for (std::size_t i = 0; i < report.forecasts.size(); ++i) {
-    const double begin = kLeft + kGap / 2 + group * static_cast<double>(i);
-    const double end = begin + group - kGap;
-    for (std::size_t r = 0; r < rows.size(); ++r) {
-      const double height = in_milliseconds(rows[r].steps[i].iteration) * scale;
-      picture.rectangle(begin + kBarWidth * static_cast<double>(r), base - height, kBarWidth - 1,
-                        height, kColours[r % std::size(kColours)]);
-    }
-    picture.line(begin - 4, end + 4, base - compute_ms(report) * scale, "#bbbbbb");
-    picture.line(begin - 4, end + 4, base - in_milliseconds(report.forecasts[i].bound) * scale,
-                 "black");
-    picture.text((begin + end) / 2, base + 18, report.forecasts[i].cost.compressor, 11, "middle");
-  }
-  for (std::size_t r = 0; r < rows.size(); ++r) {
-    const double y = kTop + 10 + 18 * static_cast<double>(r);
-    picture.rectangle(right + 12, y - 9, 12, 10, kColours[r % std::size(kColours)]);
-    picture.text(right + 30, y, rows[r].name);
-  }
-  for (std::size_t i = 0; i < advice.size(); ++i)
-    picture.text(kLeft, base + 46 + 16 * static_cast<double>(i), advice[i], 12);
-  picture.write(path);
 }
 
 }  // namespace tersum::tools

@@ -1,4 +1,4 @@
-// The forecasts as a table, as JSON and as a picture.
+// The forecasts as a table and as JSON.
 #pragma once
 
 #include <string>
@@ -21,7 +21,5 @@ struct Report {
 
 void print_text(const Report& report);
 void print_json(const Report& report);
-/// Error System if the file cannot be written.
-void write_svg(const Report& report, const std::string& path);
 
 }  // namespace tersum::tools

@@ -10,6 +10,7 @@
 #include "src/base/config.hpp"
 #include "src/planner/assumed_cost.hpp"
 #include "src/tools/plan/candidates.hpp"
+#include "src/tools/plan/chart.hpp"
 #include "src/tools/plan/replay.hpp"
 #include "src/tools/plan/report.hpp"
 #include "src/tools/plan/sync_forecast.hpp"
@@ -184,10 +185,11 @@ void run(const Options& options) {
   const Communicator communicator = Communicator::connect(config);
   const bool speaks = communicator.rank() == 0;
   std::vector<TracedGradient> gradients;
+  SlowestRank slowest;
   if (speaks || options.replay) {
     std::optional<std::chrono::nanoseconds> compute;
     if (options.compute_ms > 0) compute = nanoseconds_of(options.compute_ms, 1e6);
-    gradients = read_trace(options.trace, compute);
+    gradients = read_trace(options.trace, compute, &slowest);
   }
   std::size_t bytes = 0;
   for (const TracedGradient& gradient : gradients) bytes += gradient.count * sizeof(float);
@@ -226,12 +228,12 @@ void run(const Options& options) {
   const std::vector<ExchangeCost> compared(costs.begin(), costs.begin() + compressors);
   report.forecasts = options.replay ? replayed : forecast(report.layers, compared, config);
   time_syncs(list, gradients, costs, on_cpus, config, options.network.on_gpus);
-  report.ranking = rank_methods(list.candidates, report.forecasts, list.optimizer, config);
+  report.ranking = rank_methods(list.candidates, report.forecasts, list.optimizer, config, slowest);
   if (!speaks) return;
   for (const std::string& row : list.left_out)
     std::fprintf(stderr, "tersum-plan: left out of the evidence: %s\n", row.c_str());
   options.json ? print_json(report) : print_text(report);
-  if (!options.svg.empty()) write_svg(report, options.svg);
+  if (!options.svg.empty()) write_chart(report, options.svg);
 }
 
 }  // namespace

@@ -3,7 +3,6 @@
 #include <cmath>
 #include <map>
 #include <nlohmann/json.hpp>
-#include <optional>
 #include <set>
 
 #include "src/tools/plan/trace_file.hpp"
@@ -22,7 +21,7 @@ struct Event {
 
 /// What one rank did, each list in the order of time.
 struct Timeline {
-  std::vector<Event> made, waits, slices;
+  std::vector<Event> made, granted, waits, slices, collectives;
 };
 
 struct Step {
@@ -31,42 +30,89 @@ struct Step {
   double begin_us() const { return made.front().begin_us; }
 };
 
-Timeline events_of(const std::string& bytes, const std::string& path) {
-  Timeline timeline;
-  std::vector<Event> granted;
+/// The time that some events cover together.
+class Covered {
+ public:
+  explicit Covered(std::vector<Event> events) {
+    std::ranges::sort(events, {}, &Event::begin_us);
+    for (const Event& event : events) {
+      if (event.end_us <= event.begin_us) continue;
+      if (spans_.empty() || event.begin_us > spans_.back().end_us)
+        spans_.push_back({event.begin_us, event.end_us, until_us(event.begin_us)});
+      spans_.back().end_us = std::max(spans_.back().end_us, event.end_us);
+    }
+  }
+
+  double between_us(double begin_us, double end_us) const {
+    return until_us(end_us) - until_us(begin_us);
+  }
+  /// Returns the last moment up to `time_us` that is covered, or minus infinity.
+  double last_us(double time_us) const {
+    const Span* span = last_begun(time_us);
+    return span != nullptr ? std::min(span->end_us, time_us) : -HUGE_VAL;
+  }
+
+ private:
+  struct Span {
+    double begin_us, end_us, covered_before_us;
+  };
+
+  const Span* last_begun(double time_us) const {
+    const auto next = std::ranges::lower_bound(spans_, time_us, {}, &Span::begin_us);
+    return next == spans_.begin() ? nullptr : &*(next - 1);
+  }
+  double until_us(double time_us) const {
+    const Span* span = last_begun(time_us);
+    if (span == nullptr) return 0;
+    return span->covered_before_us + std::min(span->end_us, time_us) - span->begin_us;
+  }
+
+  std::vector<Span> spans_;
+};
+
+/// A step of one rank, without the times in which it waited for gradients.
+struct ComputedStep {
+  std::vector<Event> made;  ///< Their times count from the first one.
+  double forward_us = 0;
+  /// Its whole time outside of Tersum. A rank may wait for a slow one in any collective.
+  double own_us = 0;
+};
+
+/// Returns the events by rank.
+std::map<int, Timeline> events_of(const std::string& bytes, const std::string& path) {
+  std::map<int, Timeline> timelines;
   try {
     const json document = json::parse(bytes);
-    std::optional<double> rank;
     for (const json& event : document.at("traceEvents")) {
       if (event.at("ph") != "X") continue;
-      const double process = event.at("pid");
-      if (process != rank.value_or(process)) continue;
-      rank = process;
       const json& arguments = event.at("args");
-      const double begin = event.at("ts"), duration = event.at("dur");
+      const double rank = event.at("pid"), begin = event.at("ts"), duration = event.at("dur");
       const Event read{begin, begin + duration, arguments.value("key", ""),
                        arguments.value("bytes", 0.0)};
       if (std::max(std::abs(begin), std::abs(duration)) * 1e3 > kLongestStepNs || read.bytes < 0 ||
-          read.bytes > 1e15)
+          read.bytes > 1e15 || std::abs(rank) > 1e9)
         throw Error(Code::InvalidArgument, path + " has an event with an impossible time or size");
+      Timeline& timeline = timelines[static_cast<int>(rank)];
       if (event.at("cat") == "slice" &&
           (event.at("name") == "Granted" || event.at("name") == "waiting for a grant")) {
-        granted.push_back(read);
-        granted.back().key += " #" + json(arguments.value("slice", 0.0)).dump();
+        timeline.granted.push_back(read);
+        timeline.granted.back().key += " #" + json(arguments.value("slice", 0.0)).dump();
       }
       if (event.at("cat") == "gradient") timeline.made.push_back(read);
-      if (event.at("cat") == "slice") timeline.slices.push_back(read);
+      if (event.at("cat") == "slice") timeline.slices.push_back({read.begin_us, read.end_us, {}});
+      if (event.at("cat") == "collective") timeline.collectives.push_back(read);
       if (event.at("cat") == "program" && event.at("name") == "wait")
         timeline.waits.push_back(read);
     }
   } catch (const json::exception& error) {
     throw Error(Code::InvalidArgument, path + " is no timeline of TERSUM_TRACE: " + error.what());
   }
-  // Early releases recorded slices only. Each stands for a gradient that is made when it begins.
-  if (timeline.made.empty()) timeline.made = std::move(granted);
-  for (auto* list : {&timeline.made, &timeline.waits, &timeline.slices})
-    std::ranges::stable_sort(*list, {}, &Event::begin_us);
-  return timeline;
+  for (auto& [rank, timeline] : timelines) {
+    // Early releases recorded slices only. Each stands for a gradient that is made when it begins.
+    if (timeline.made.empty()) timeline.made = std::move(timeline.granted);
+    std::ranges::stable_sort(timeline.made, {}, &Event::begin_us);
+  }
+  return timelines;
 }
 
 /// Whole steps: a gradient that comes again begins the next one. The first step is left out if there
@@ -90,29 +136,45 @@ std::vector<Step> steps_of(const std::vector<Event>& made) {
   return steps;
 }
 
-/// How long the program waited for gradients between two moments.
-double waited_us(const Timeline& timeline, double begin_us, double end_us) {
-  double waited = 0, from = begin_us;
-  for (const Event& wait : timeline.waits) {
-    const double begin = std::max(wait.begin_us, from), end = std::min(wait.end_us, end_us);
-    if (end <= begin) continue;
-    waited += end - begin;
-    from = end;
+std::vector<ComputedStep> computed_steps(const Timeline& timeline) {
+  const std::vector<Step> steps = steps_of(timeline.made);
+  std::vector<Event> waits = timeline.waits;
+  if (waits.empty()) {
+    // On a GPU the program does not wait itself. The forward pass begins when the last slice has ended.
+    const Covered slices(timeline.slices);
+    for (const Step& step : steps)
+      waits.push_back({step.made.back().begin_us, slices.last_us(step.end_us), {}});
   }
-  return waited;
+  const Covered waited(waits);
+  waits.insert(waits.end(), timeline.collectives.begin(), timeline.collectives.end());
+  const Covered in_calls(std::move(waits));
+
+  std::vector<ComputedStep> computed;
+  for (const Step& step : steps) {
+    const auto outside = [](const Covered& covered, double begin_us, double end_us) {
+      return std::max(0.0, end_us - begin_us - covered.between_us(begin_us, end_us));
+    };
+    computed.push_back({step.made, outside(waited, step.made.back().begin_us, step.end_us),
+                        outside(in_calls, step.begin_us(), step.end_us)});
+    for (Event& event : computed.back().made)
+      event.begin_us = outside(waited, step.begin_us(), event.begin_us);
+  }
+  return computed;
 }
 
-/// From the last gradient to the next step, without what the program waited. On a GPU it does not
-/// wait itself: there the forward pass begins when the last slice has ended.
-double forward_us(const Timeline& timeline, const Step& step) {
-  const double last_us = step.made.back().begin_us, total_us = step.end_us - last_us;
-  if (!timeline.waits.empty()) return total_us - waited_us(timeline, last_us, step.end_us);
-  double exchanged_us = 0;
-  for (const Event& slice : timeline.slices) {
-    if (slice.begin_us < step.end_us)
-      exchanged_us = std::max(exchanged_us, std::min(slice.end_us, step.end_us) - last_us);
-  }
-  return total_us - exchanged_us;
+std::set<std::string> keys_of(const ComputedStep& step) {
+  std::set<std::string> keys;
+  for (const Event& event : step.made) keys.insert(event.key);
+  return keys;
+}
+
+/// Replaces each of the `steps` by that of the `other` rank if that has taken longer, because a step
+/// ends with its slowest rank. Both count from the end, since a rank keeps only its latest events.
+void take_longer(std::vector<ComputedStep>& steps, const std::vector<ComputedStep>& other) {
+  if (keys_of(steps.back()) != keys_of(other.back())) return;  // another stage of a pipeline
+  auto theirs = other.rbegin();
+  for (auto ours = steps.rbegin(); ours != steps.rend() && theirs != other.rend(); ++ours, ++theirs)
+    if (theirs->own_us > ours->own_us) *ours = *theirs;
 }
 
 double median(std::vector<double> values) {
@@ -126,21 +188,34 @@ std::chrono::nanoseconds from_us(double us) {
 
 }  // namespace
 
-std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path) {
-  const Timeline timeline = events_of(bytes, path);
-  const std::vector<Step> steps = steps_of(timeline.made);
-  if (steps.empty())
+std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path,
+                                           SlowestRank* slowest) {
+  std::map<int, std::vector<ComputedStep>> by_rank;
+  std::vector<std::pair<double, int>> own_us;  // the median of each rank
+  for (const auto& [rank, timeline] : events_of(bytes, path)) {
+    std::vector<ComputedStep> steps = computed_steps(timeline);
+    if (steps.empty()) continue;
+    std::vector<double> times;
+    for (const ComputedStep& step : steps) times.push_back(step.own_us);
+    own_us.emplace_back(median(std::move(times)), rank);
+    by_rank[rank] = std::move(steps);
+  }
+  if (by_rank.empty())
     throw Error(Code::InvalidArgument,
                 path + " holds no whole step: record three steps or more of a gradient exchange");
-  std::map<std::string, std::vector<double>> made_us;  // since the first gradient of the step
-  std::vector<double> forwards_us;
-  for (const Step& step : steps) {
-    for (const Event& event : step.made)
-      made_us[event.key].push_back(event.begin_us - step.begin_us() -
-                                   waited_us(timeline, step.begin_us(), event.begin_us));
-    forwards_us.push_back(forward_us(timeline, step));
-  }
+  std::ranges::sort(own_us);
+  const auto [longest_us, slowest_rank] = own_us.back();
+  if (slowest != nullptr)
+    *slowest = {slowest_rank, longest_us / 1e3, own_us[(own_us.size() - 1) / 2].first / 1e3};
+  std::vector<ComputedStep> steps = by_rank[slowest_rank];
+  for (const auto& [rank, other] : by_rank) take_longer(steps, other);
 
+  std::map<std::string, std::vector<double>> made_us;
+  std::vector<double> forwards_us;
+  for (const ComputedStep& step : steps) {
+    for (const Event& event : step.made) made_us[event.key].push_back(event.begin_us);
+    forwards_us.push_back(step.forward_us);
+  }
   std::vector<planner::MadeGradient> made;
   for (const Event& gradient : steps.back().made)
     made.push_back({gradient.key, static_cast<std::size_t>(gradient.bytes / sizeof(float)),

@@ -101,7 +101,8 @@ std::vector<TracedGradient> join_empty(const std::vector<TracedGradient>& layers
   return gradients;
 }
 
-void stretch(std::vector<TracedGradient>& gradients, nanoseconds compute) {
+/// Returns the factor.
+double stretch(std::vector<TracedGradient>& gradients, nanoseconds compute) {
   double now_ns = 0;
   for (const TracedGradient& g : gradients)
     now_ns += static_cast<double>((g.backward + g.forward).count());
@@ -112,6 +113,7 @@ void stretch(std::vector<TracedGradient>& gradients, nanoseconds compute) {
     g.backward = to_time(static_cast<double>(g.backward.count()) * factor);
     g.forward = to_time(static_cast<double>(g.forward.count()) * factor);
   }
+  return factor;
 }
 
 }  // namespace
@@ -130,22 +132,26 @@ std::vector<TracedGradient> parse_table(std::string bytes, const std::string& pa
   return gradients;
 }
 
-std::vector<TracedGradient> read_timeline(const std::string& path) {
-  return parse_timeline(read_file(path, kMostTimelineMiB, "record fewer steps"), path);
+std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* slowest) {
+  return parse_timeline(read_file(path, kMostTimelineMiB, "record fewer steps"), path, slowest);
 }
 
 std::vector<TracedGradient> read_trace(const std::string& path,
-                                       std::optional<nanoseconds> compute) {
+                                       std::optional<nanoseconds> compute, SlowestRank* slowest) {
   std::vector<TracedGradient> gradients;
   if (std::filesystem::is_directory(path)) {
-    gradients = read_timeline((std::filesystem::path(path) / "timeline.json").string());
+    gradients = read_timeline((std::filesystem::path(path) / "timeline.json").string(), slowest);
   } else if (path.ends_with(".json")) {
-    gradients = read_timeline(path);
+    gradients = read_timeline(path, slowest);
   } else {
     gradients = parse_table(read_file(path, kMostTableMiB, "give one row for each gradient"), path,
                             compute.has_value());
   }
-  if (compute) stretch(gradients, *compute);
+  const double factor = compute ? stretch(gradients, *compute) : 1;
+  if (slowest != nullptr) {
+    slowest->compute_ms *= factor;
+    slowest->usual_ms *= factor;
+  }
   return gradients;
 }
 

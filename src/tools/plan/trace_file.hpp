@@ -15,6 +15,13 @@ using planner::TracedGradient;
 /// Times in a file stay below this, so that sums of them fit 64 bits.
 inline constexpr double kLongestStepNs = 1e17;
 
+/// The rank of a timeline that computes longest in a step. All is 0 for a table.
+struct SlowestRank {
+  int rank = 0;
+  double compute_ms = 0;
+  double usual_ms = 0;  ///< of the median rank
+};
+
 /// The gradients of a step in the order in which the backward pass makes them. `path` is what
 /// TERSUM_TRACE has recorded (the directory or a file of it, *.json), or a table (see table.hpp)
 /// with one of these sets of columns:
@@ -28,16 +35,18 @@ inline constexpr double kLongestStepNs = 1e17;
 /// With `compute`, both passes together are stretched to that time. Error InvalidArgument names the
 /// line that is wrong, or what is missing. A table has at most 16 MiB, a timeline 4 GiB.
 std::vector<TracedGradient> read_trace(const std::string& path,
-                                       std::optional<std::chrono::nanoseconds> compute = {});
+                                       std::optional<std::chrono::nanoseconds> compute = {},
+                                       SlowestRank* slowest = nullptr);
 
-/// The same from a timeline alone: medians over its steps, those of the first rank in it. The
+/// The same from a timeline alone: medians over its steps, each as on its slowest rank. The
 /// forward pass begins when the program has waited for the last gradient, and spends its time as the
 /// backward pass does.
-std::vector<TracedGradient> read_timeline(const std::string& path);
+std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* slowest = nullptr);
 
 /// Both readers, for the bytes of the file `path`.
 std::vector<TracedGradient> parse_table(std::string bytes, const std::string& path,
                                         bool may_count_operations);
-std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path);
+std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path,
+                                           SlowestRank* slowest = nullptr);
 
 }  // namespace tersum::tools

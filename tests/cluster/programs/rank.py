@@ -93,6 +93,32 @@ def until_go(world):
         time.sleep(0.02)
 
 
+def late(world, calls):
+    """Makes steps until `go` exists. A rank is late in each while there is a file late-RANK."""
+    from tersum._library import DTYPES
+    from tersum.horovod._job import Tensors, _Set
+
+    values = numpy.empty(50_000, "float32")
+    exchange = tersum.GradientExchange(world, {"w": values}, "none")
+    named = _Set(0, range(world.size), world) if calls == "named" else None
+    print("is running")
+    is_over = False
+    while not is_over:
+        time.sleep(0.3 if Path(f"late-{world.rank}").exists() else 0.05)
+        values[:] = Path("go").exists()
+        if calls == "exchange":
+            exchange.submit("w", values)
+            exchange.commit()
+        elif named is not None:
+            address = [values.ctypes.data]
+            tensors = Tensors(address, address, [DTYPES["float32"]], [values.shape])
+            named.start("all_reduce", "w", tensors).wait()
+        else:
+            values[:] = world.all_reduce(values)
+        is_over = values[0] > 0
+    exchange.close()
+
+
 def main():
     with tersum.Communicator() as world:
         for action in sys.argv[1:]:

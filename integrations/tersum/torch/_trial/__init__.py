@@ -37,6 +37,7 @@ __all__ = [
     "USUAL_BYTES",
     "Result",
     "Shape",
+    "forget",
     "run",
 ]
 
@@ -221,6 +222,11 @@ def _key_of(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torc
     backends = frozenset(_torch_private.backend_names(group).items())
     settings = frozenset(pair for pair in os.environ.items() if pair[0].startswith("TERSUM_"))
     return plain, tuple(ranks), backends, settings, _own_host(), device
+
+
+def forget() -> None:
+    """Drops all results, so that the next trial measures again."""
+    _known.clear()
 
 
 def run(voters: Voters, group: dist.ProcessGroup, shape: Shape, device: torch.device) -> Result:
