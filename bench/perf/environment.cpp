@@ -145,6 +145,9 @@ std::string Environment::lines(const Options& options) const {
     text << "# nothing is compressed here: TERSUM_COMPRESSOR applies to gradients only; "
             "use tersum-perf --compressor\n";
   }
+  if (config.sum_compressor != "none") {
+    text << "# TERSUM_SUM_COMPRESSOR does not apply here; use tersum-perf --compressor\n";
+  }
   return text.str();
 }
 

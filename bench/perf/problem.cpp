@@ -171,7 +171,8 @@ Shape make_shape(const Problem& problem, std::size_t elements) {
 }
 
 Start make_start(const Communicator& communicator, const Problem& problem, Stream stream) {
-  return [communicator = Communicator(communicator), problem, stream](
+  // A handle that is made of the state is exact: TERSUM_SUM_COMPRESSOR does not reach it.
+  return [communicator = Communicator(communicator.state()), problem, stream](
              const Shape& shape, const void* input, void* output) mutable -> Work {
     const DType dtype = problem.dtype;
     // In a stream as NCCL's calls are, which nobody asks for their end either.

@@ -44,6 +44,14 @@ def test_all_takes_what_suits_the_collective(tmp_path, collective, taken, not_ta
     assert any(text.endswith(" others") for text in texts_of(picture))
 
 
+def test_the_variable_for_sums_leaves_the_dense_call_exact(tmp_path):
+    variables = {"TERSUM_SUM_COMPRESSOR": "preset:lean", "TERSUM_EMULATE": "10gbit"}
+    output, document = measure(tmp_path, "allreduce -b 256K -e 256K", **variables)
+    dense = document["results"][0]["in_place"]
+    assert dense["wrong"] == 0 and dense["wire_bytes_per_rank"] >= 256 << 10
+    assert "# TERSUM_SUM_COMPRESSOR does not apply here" in output
+
+
 def test_delta_is_compared_in_the_weights_type(tmp_path):
     _, document = measure(tmp_path, "allgather -b 64K -e 64K --compressor fp8 delta")
     lossy, delta = document["results"]

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "compressors/spec.hpp"
+#include "perf/compressed/specs.hpp"
 #include "src/session/session.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/gradient_exchange.hpp"
@@ -89,21 +90,35 @@ class ExchangeCall final : public CompressedCall {
   std::uint64_t learning_calls_ = 0;
 };
 
-/// Its group is its own, so that the group's counters hold nothing else.
-class CodedGatherCall final : public CompressedCall {
+/// A call of the communicator. Its group is its own, so that the group's counters hold nothing else.
+class StatelessCall final : public CompressedCall {
  public:
-  CodedGatherCall(Communicator communicator, const Options& options, const Layout& layout,
-                  Stream stream)
+  StatelessCall(Communicator communicator, const Options& options, const Layout& layout,
+                Stream stream)
       : group_(communicator.split(0, communicator.rank())),
+        collective_(options.collective->collective),
         count_(layout.part),
         dtype_(options.dtype),
+        op_(options.op),
         call_{.stream = stream, .may_spoil = options.may_spoil, .compressor = options.compressor} {}
 
   void run(std::byte* data) override {
-    const std::size_t part_bytes = count_ * element_bytes(dtype_);
-    const std::byte* own = data + static_cast<std::size_t>(group_.rank()) * part_bytes;
-    group_.all_gather(own, data, count_, dtype_, call_).wait();
-    dense_bytes_ += static_cast<std::size_t>(group_.size() - 1) * part_bytes;
+    const auto ranks = static_cast<std::size_t>(group_.size());
+    const std::size_t part_bytes = count_ * element_bytes(dtype_),
+                      float_bytes = count_ * sizeof(float);
+    if (collective_ == Collective::AllReduce) {
+      group_.all_reduce(data, data, count_, dtype_, op_, call_).wait();
+      dense_bytes_ += 2 * (ranks - 1) * float_bytes / ranks;
+      return;
+    }
+    std::byte* own = data + static_cast<std::size_t>(group_.rank()) * part_bytes;
+    if (collective_ == Collective::ReduceScatter) {
+      group_.reduce_scatter(data, own, count_, dtype_, op_, call_).wait();
+      dense_bytes_ += (ranks - 1) * float_bytes;
+    } else {
+      group_.all_gather(own, data, count_, dtype_, call_).wait();
+      dense_bytes_ += (ranks - 1) * part_bytes;
+    }
   }
   SentBytes sent() const override {
     return {group_.sent_bytes(), group_.state()->group->link_sent_bytes.load(), dense_bytes_};
@@ -111,8 +126,10 @@ class CodedGatherCall final : public CompressedCall {
 
  private:
   Communicator group_;
+  Collective collective_;
   std::size_t count_;
   DType dtype_;
+  ReduceOp op_;
   CallOptions call_;
   std::uint64_t dense_bytes_ = 0;
 };
@@ -157,10 +174,10 @@ std::unique_ptr<CompressedCall> CompressedCall::make(const Communicator& communi
                                                      const Options& options, const Layout& layout,
                                                      Stream stream) {
   if (options.delta) return std::make_unique<DeltaCall>(communicator, options, layout, stream);
-  if (options.collective->reduces) {
+  if (has_state(options.compressor)) {
     return std::make_unique<ExchangeCall>(communicator, options, layout, stream);
   }
-  return std::make_unique<CodedGatherCall>(communicator, options, layout, stream);
+  return std::make_unique<StatelessCall>(communicator, options, layout, stream);
 }
 
 }  // namespace tersum::perf

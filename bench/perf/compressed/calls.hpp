@@ -1,4 +1,4 @@
-// The library's three ways to compress a collective: an exchange, a coded all-gather, and `delta`.
+// The library's three ways to compress a collective: a call's option, an exchange, and `delta`.
 #pragma once
 
 #include <cstddef>

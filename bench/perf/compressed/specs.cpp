@@ -5,8 +5,8 @@
 #include <set>
 #include <sstream>
 
+#include "compressors/rules.hpp"
 #include "compressors/spec.hpp"
-#include "tersum/communicator.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::perf {
@@ -49,12 +49,7 @@ std::vector<std::string> all_specs(bool reduces) {
 }
 
 bool has_state(const std::string& spec) {
-  try {
-    compressed_bytes(spec, 1, DType::Float32);  // The library refuses exactly those specs.
-    return false;
-  } catch (const Error&) {
-    return true;
-  }
+  return !compressors::state_of(*make_compressor(spec)).empty();
 }
 
 }  // namespace tersum::perf
