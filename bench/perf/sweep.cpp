@@ -219,6 +219,7 @@ double dense_time_us(Communicator& communicator, Options options, const Environm
   options.min_bytes = options.max_bytes = bytes;
   options.check = false;
   options.blocking = Blocking::Wait;
+  options.warmup = std::max(options.warmup, 1);  // A compressed first call is not timed either.
   if (bytes > kLongDenseBytes) {
     options.iterations = std::min(options.iterations, 5);
     options.warmup = std::min(options.warmup, 2);

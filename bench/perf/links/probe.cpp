@@ -10,7 +10,7 @@ namespace {
 constexpr std::int64_t kEnd = -1;  // It stands in place of the next message's size.
 
 constexpr int kFewestPings = 3, kMostPings = 50;
-constexpr double kPingSeconds = 0.02;
+constexpr double kPingSeconds = 0.05;
 
 constexpr double kFewestSampleBytes = 1024, kMostSampleBytes = kLargestProbeBytes;
 constexpr double kSampleSeconds = 0.03, kRoundTripsInASample = 5;
