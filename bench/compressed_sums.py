@@ -46,7 +46,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--compressor", default="preset:lean")
     parser.add_argument("--megabytes", type=float, nargs="+", default=[1, 10, 100])
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=31)
     options = parser.parse_args()
     with tersum.Communicator() as world:
         for megabytes in options.megabytes:

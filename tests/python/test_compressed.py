@@ -50,26 +50,45 @@ class Compressed(unittest.TestCase):
         def add(comm):
             own = numpy.array(SENT, numpy.float32)
             whole = comm.all_reduce(own, numpy.empty_like(own), compressor=SPEC)
-            part = comm.reduce_scatter(own, numpy.empty(2000, own.dtype), op="average", compressor=SPEC)
+            part = comm.reduce_scatter(
+                own, numpy.empty(2000, own.dtype), op="average", compressor=SPEC
+            )
             return whole.tolist(), part.tolist()
 
-        self.assertEqual(ranks.run(2, add), 2 * [([2 * value for value in DECODED], DECODED[:2000])])
+        self.assertEqual(
+            ranks.run(2, add), 2 * [([2 * value for value in DECODED], DECODED[:2000])]
+        )
 
     def test_ranks_that_disagree_on_the_variable_hear_both_values(self):
         ticket = tersum.make_ticket()
 
         def join(rank):
-            with self.assertRaisesRegex(tersum.Error, "(?s)(?=.*TERSUM_SUM_COMPRESSOR)(?=.*fp16)(?=.*none)"):
-                tersum.Communicator(ticket=ticket, rank=rank, size=2, sum_compressor=["fp16", "none"][rank])
+            with self.assertRaisesRegex(
+                tersum.Error, "(?s)(?=.*TERSUM_SUM_COMPRESSOR)(?=.*fp16)(?=.*none)"
+            ):
+                tersum.Communicator(
+                    ticket=ticket, rank=rank, size=2, sum_compressor=["fp16", "none"][rank]
+                )
 
         with concurrent.futures.ThreadPoolExecutor(2) as pool:
             list(pool.map(join, range(2)))
 
     def test_one_line_names_the_variable_if_most_bytes_are_plain_sums(self):
         def lines(sums, broadcasts, **variables):
-            environment = {**os.environ, "TERSUM_COMPRESSOR": "preset:lean", "TERSUM_LOG": "warn", **variables}
-            job = subprocess.run([sys.executable, "-c", SUMS, str(sums), str(broadcasts)], env=environment, text=True,
-                                 cwd=os.path.dirname(os.path.abspath(__file__)), capture_output=True, check=True)
+            environment = {
+                **os.environ,
+                "TERSUM_COMPRESSOR": "preset:lean",
+                "TERSUM_LOG": "warn",
+                **variables,
+            }
+            job = subprocess.run(
+                [sys.executable, "-c", SUMS, str(sums), str(broadcasts)],
+                env=environment,
+                text=True,
+                cwd=os.path.dirname(os.path.abspath(__file__)),
+                capture_output=True,
+                check=True,
+            )
             return job.stderr.count("set TERSUM_SUM_COMPRESSOR=preset:lean")
 
         self.assertEqual([lines(200, 1), lines(3, 1), lines(3, 20)], [1, 1, 0])

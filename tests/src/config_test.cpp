@@ -287,7 +287,7 @@ TEST(Config, ComparesExactlyTheSettingsThatMustAgree) {
           "TERSUM_COMPRESS_MIN_BYTES", "TERSUM_CONNECTIONS", "TERSUM_DEVICE_SLICE_BYTES",
           "TERSUM_DEVICE_STAGING", "TERSUM_EMULATE", "TERSUM_ENCRYPT", "TERSUM_PLAN",
           "TERSUM_PLUGINS", "TERSUM_POLICY", "TERSUM_SEED", "TERSUM_SLICE_BYTES",
-          "TERSUM_TRANSPORT"}));
+          "TERSUM_SUM_COMPRESSOR", "TERSUM_TRANSPORT"}));
   Config other;
   other.credit_bytes = 1;
   other.trace = "elsewhere";

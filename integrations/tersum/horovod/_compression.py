@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import logging
 import sys
 from typing import Any
+
+from tersum._unused import is_lossy
+
+from . import _job
+from ._basics import Average, Sum
 
 
 class Compressor:
@@ -79,3 +86,21 @@ class Compression:
     def spec(text: str) -> Spec:
         """Returns one of Tersum's compressors, such as "preset:lean", for an optimizer or tape."""
         return Spec(text)
+
+
+def is_overruled(compression: Any, op: int) -> bool:
+    """Returns whether TERSUM_COMPRESSOR takes the place of an optimizer's Compression.fp16."""
+    is_open = compression is FP16Compressor and op in (Average, Sum)
+    if not (is_open and is_lossy("TERSUM_COMPRESSOR")):
+        return False
+    if not _job.is_initialized() or _job.rank() == 0:
+        _tell_of_overruling()
+    return True
+
+
+@functools.cache
+def _tell_of_overruling() -> None:
+    logging.getLogger("tersum").warning(
+        "tersum: TERSUM_COMPRESSOR takes the place of the program's Compression.fp16. To keep "
+        "fp16, unset that variable."
+    )

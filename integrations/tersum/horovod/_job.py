@@ -35,11 +35,12 @@ class _Set:
                 watcher(number, self)
 
     def start(self, kind, name, tensors=None, op="sum", root=0, scales=(1.0, 1.0), splits=None, remark="", keep=(),
-              priority=0):
-        """The Work of a call that meets those of the same name."""
+              priority=0, compressor="none"):
+        """The Work of a call that meets those of the same name. The program's own sums pass compressor="", with which
+        TERSUM_SUM_COMPRESSOR decides."""
         call = NamedCall(size=ctypes.sizeof(NamedCall), name=name.encode(), kind=NAMED_KINDS[kind], op=OPERATORS[op],
                          root=root, pre_scale=scales[0], post_scale=scales[1], remark=remark.encode(),
-                         priority=priority)
+                         priority=priority, compressor=compressor.encode())
         if tensors is not None:
             shapes = [(ctypes.c_size_t * len(shape))(*shape) for shape in tensors.shapes]
             described = (NamedTensor * len(shapes))(*(

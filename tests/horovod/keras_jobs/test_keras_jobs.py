@@ -90,6 +90,14 @@ def test_the_variables_choose_the_compressor_by_name():
     assert_cases_pass("keras_cases.py", "-k", "variables_choose", **variables)
 
 
+@pytest.mark.parametrize("backend", ["tensorflow", "jax"])
+def test_one_variable_reaches_large_sums_and_the_other_overrules_fp16(backend):
+    variables = dict.fromkeys(["TERSUM_COMPRESSOR", "TERSUM_SUM_COMPRESSOR"], "preset:lean")
+    arguments = "-m", "pytest", "--noconftest", "-qx", "variable_cases.py"
+    status, output = run_job(*arguments, backend=backend, TERSUM_EMULATE="100gbit", **variables)
+    assert status == 0, output
+
+
 DYING = """
 import os, keras, numpy as np, horovod.keras as hvd
 hvd.init()

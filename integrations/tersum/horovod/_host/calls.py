@@ -66,7 +66,7 @@ def _run(
 def allreduce(
     arrays: Sequence[Array], op: int, process_set: Any, name: str | None = None, **options: Any
 ) -> list[Array]:
-    """Reduces the arrays of all ranks. The options are `scales` and `remark`."""
+    """Reduces the arrays of all ranks. The options are `scales`, `remark` and `compressor`."""
     if op == Adasum:
         return [result for result, _ in _run("adasum", arrays, name, process_set, **options)]
     if op not in OPERATORS:

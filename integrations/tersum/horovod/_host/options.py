@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import warnings
 from typing import Any
 
 from .._basics import OPERATORS, Adasum, Average, Sum
-from .._compression import FP16Compressor, NoneCompressor, Spec
+from .._compression import FP16Compressor, NoneCompressor, Spec, is_overruled
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,7 +43,7 @@ class Options:
         if isinstance(self.compression, Spec) and self.op not in (Average, Sum):
             raise ValueError("Compression.spec() requires op=hvd.Average or op=hvd.Sum")
 
-    @property
+    @functools.cached_property
     def spec(self) -> str | None:
         """The exchange's compressor, "" if the settings choose it, or None if there is no exchange.
 
@@ -53,7 +54,7 @@ class Options:
         if isinstance(self.compression, Spec):
             return self.compression.text
         if self.compression is FP16Compressor:
-            return "fp16"
+            return "" if is_overruled(self.compression, self.op) else "fp16"
         return "" if self.compression is NoneCompressor else None
 
 

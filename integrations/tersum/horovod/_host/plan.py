@@ -150,7 +150,7 @@ class Plan:
         communicator = _job.process_set(options.process_set).communicator
         chosen = kept.Options(
             options.spec or "",
-            "*=fp16" if options.compression is FP16Compressor else "",
+            "*=fp16" if options.compression is FP16Compressor and options.spec else "",
             sums=options.op == Sum,
             momentum=options.momentum or 0.0,
             fetchable=True,

@@ -28,6 +28,7 @@ struct Node {
   explicit Node(Construction* node)
       : call(text_attribute(node, "call")),
         suffix(text_attribute(node, "suffix")),
+        compressor(text_attribute(node, "compressor")),
         kind(int_attribute(node, "kind")),
         option(int_attribute(node, "option")),
         process_set(int_attribute(node, "process_set")),
@@ -36,7 +37,7 @@ struct Node {
     if (int_attribute(node, "per_caller") != 0) suffix += callers_of(node);
   }
 
-  std::string call, suffix;
+  std::string call, suffix, compressor;
   int kind;
   int option;  // the reduction, the root as a rank of the whole job, or join()'s `everything`
   int process_set;
@@ -98,6 +99,7 @@ class Call {
     call.post_scale = scales.at(1);
     call.splits = rows.empty() ? nullptr : rows.data();
     call.remark = remark.c_str();
+    call.compressor = node_.compressor.c_str();
     const std::lock_guard lock(job().mutex);
     set_ = job().find(node_.process_set);
     check_splits(splits);
@@ -205,7 +207,8 @@ class Call {
 Operation collective_operation() {
   return {"TersumCollective",
           {"call: string", "suffix: string", "kind: int", "option: int", "process_set: int",
-           "per_iteration: int", "per_caller: int", "dtypes: list(int)", "T: list(type) >= 0"},
+           "per_iteration: int", "per_caller: int", "dtypes: list(int)", "T: list(type) >= 0",
+           "compressor: string = 'none'"},
           {"origin: int64", "scales: double", "splits: int64", "tensors: T"},
           {"ticket: int64", "rows: int64", "results: T"},
           [](Construction* node) -> void* { return new Node(node); },

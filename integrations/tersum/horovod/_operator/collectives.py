@@ -27,6 +27,7 @@ class Call(NamedTuple):
 
     option: the library's reduction, the root as a rank of the whole job, or whether all collectives
         go on during a join.
+    compressor: "" for the program's own sums, with which TERSUM_SUM_COMPRESSOR decides.
     """
 
     kind: str
@@ -34,6 +35,7 @@ class Call(NamedTuple):
     option: int = OPERATORS["sum"]
     scales: Any = (1.0, 1.0)
     splits: Any = ()
+    compressor: str = "none"
 
 
 class Outcome(NamedTuple):
@@ -82,6 +84,7 @@ def _add(call: Call, tensors: list[Any], name: str, suffix: str, origin: Any) ->
             per_iteration=int(is_graph and graphs.has_parallel_iterations()),
             per_caller=int(is_graph and not suffix and graphs.is_backward()),
             dtypes=dtypes,
+            compressor=call.compressor,
         )
     if is_graph:
         for output, spec in zip([ticket, rows, *results], _specs(call, tensors)):
@@ -164,7 +167,8 @@ def _gradient(node: Any, _ticket: Any, _rows: Any, *given: Any) -> list[Any]:
     average = Call("all_reduce", node.get_attr("process_set"), OPERATORS["average"])
     backward = functools.partial(_run_for_gradient, node)
     if kind in ("all_reduce", "adasum"):
-        gradients = backward(average._replace(kind=kind, option=option, scales=scales), upstream)
+        same = Call(kind, average.process_set, option, scales, (), _text(node, "compressor"))
+        gradients = backward(same, upstream)
     elif kind == "broadcast":
         is_root = option == _job.rank()
         gradients = [part if is_root else part * 0 for part in backward(average, upstream)]

@@ -45,7 +45,7 @@ def allreduce(
     if operations := _tensorflow():
         return evaluated(operations.allreduce(value, None, "", "", compression, op, *scales, name))
     array, context = compression.compress(_array(value))
-    (result,) = calls.allreduce([array], op, global_process_set, name, scales=scales)
+    (result,) = calls.allreduce([array], op, global_process_set, name, scales=scales, compressor="")
     return keras.ops.convert_to_tensor(compression.decompress(result, context))
 
 
@@ -72,7 +72,7 @@ def reducescatter(value: Any, name: str | None = None, op: int = Average) -> Any
     """Combines the values of all ranks, and returns this rank's share of the rows."""
     if operations := _tensorflow():
         return evaluated(operations.reducescatter(value, op=op, name=name))
-    (result,) = calls.reducescatter([_array(value)], op, global_process_set, name)
+    (result,) = calls.reducescatter([_array(value)], op, global_process_set, name, compressor="")
     return keras.ops.convert_to_tensor(result)
 
 

@@ -70,7 +70,7 @@ def DistributedOptimizer(
     `register_local_var(var)` and `statistics()`.
 
     compression: Compression.none, .fp16, a class of your own, or Compression.spec("preset:lean").
-        TERSUM_COMPRESSOR takes the place of Compression.none.
+        TERSUM_COMPRESSOR takes the place of Compression.none and Compression.fp16.
     sparse_as_dense: sends sparse gradients as dense ones, to which the compressor applies.
     gradient_predivide_factor: gradients are divided by it before the sum, and multiplied after it.
     op: Average or Sum.

@@ -16,7 +16,7 @@ from ..common.process_sets import global_process_set
 from ..keras import _optimizer, _patches
 from ..keras._reducing import WithReducer, reduce_pass
 from . import _sessions
-from .mpi_ops import differentiable, grouped_allreduce
+from .mpi_ops import differentiable, reduce_dense
 
 _RECORDING = frozenset(vars(tf.GradientTape()))  # the names of a plain tape's attributes
 
@@ -86,9 +86,7 @@ class _DistributedGradientTape(WithReducer, tf.GradientTape):
 
         def backward(upstream: list[Any]) -> list[Any]:
             shared = [tensor for tensor, local in zip(upstream, is_local) if not local]
-            reduced = iter(
-                grouped_allreduce(shared, op=options.op, process_set=options.process_set)
-            )
+            reduced = iter(reduce_dense(shared, options.op, options.process_set))
             divisor = options.process_set.size() if options.scale_local_gradients else 1
             return [t / divisor if local else next(reduced) for t, local in zip(upstream, is_local)]
 

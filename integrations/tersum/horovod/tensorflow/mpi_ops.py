@@ -73,15 +73,22 @@ def _compressed(
     return [compression.decompress(result, context) for result, (_, context) in zip(results, pairs)]
 
 
-def _reduced(
-    tensors: Tensors, op: int, scales: tuple[float, float], process_set: Any, name: str | None
+def reduce_dense(
+    tensors: Tensors,
+    op: int,
+    process_set: Any,
+    scales: tuple[float, float] = (1.0, 1.0),
+    name: str | None = None,
+    compressor: str = "none",
 ) -> Tensors:
+    """All-reduces dense tensors. With compressor="", TERSUM_SUM_COMPRESSOR decides."""
     if op == Adasum:
         return _run(Call("adasum", _id_of(process_set), scales=scales), tensors, name)
     if op not in OPERATORS:
         raise _refusal(f"unknown op {op}: use hvd.Average, Sum, Adasum, Min, Max or Product")
     reduction = _library.OPERATORS[OPERATORS[op]]
-    return _run(Call("all_reduce", _id_of(process_set), reduction, scales), tensors, name)
+    call = Call("all_reduce", _id_of(process_set), reduction, scales, compressor=compressor)
+    return _run(call, tensors, name)
 
 
 @without_autograph
@@ -117,7 +124,7 @@ def grouped_allreduce(
     reduced = _compressed(
         compression,
         [results[index] for index in dense],
-        lambda inputs: _reduced(inputs, reduction, scales, process_set, name),
+        lambda inputs: reduce_dense(inputs, reduction, process_set, scales, name, ""),
     )
     for index, result in zip(dense, reduced):
         results[index] = result
@@ -249,7 +256,8 @@ def _scattered(
     if op not in (Average, Sum):
         raise _refusal("reducescatter takes op=hvd.Average or op=hvd.Sum")
     reduction = _library.OPERATORS[OPERATORS[op]]
-    return _run(Call("reduce_scatter", _id_of(process_set), reduction, scales), tensors, name)
+    call = Call("reduce_scatter", _id_of(process_set), reduction, scales, compressor="")
+    return _run(call, tensors, name)
 
 
 @without_autograph
@@ -296,7 +304,9 @@ def _grouped_allreduce(
     process_set: Any = global_process_set,
 ) -> Tensors:
     """Is Horovod's inner call, which libraries use like the next three. They sum by default."""
-    return _reduced(list(tensors), op, (prescale_factor, postscale_factor), process_set, name)
+    return reduce_dense(
+        list(tensors), op, process_set, (prescale_factor, postscale_factor), name, ""
+    )
 
 
 @without_autograph

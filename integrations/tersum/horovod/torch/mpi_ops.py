@@ -35,9 +35,10 @@ def _dense(gradients):
     return [gradient.contiguous() for gradient in gradients]
 
 
-def start_allreduce(operation, tensors, outputs, name, op, scales, process_set, result=tuple, priority=0):
-    """Of calls that could run, the one with the lowest priority goes first."""
-    options = {"scales": scales, "priority": priority}
+def start_allreduce(operation, tensors, outputs, name, op, scales, process_set, result=tuple, priority=0, compressor="none"):
+    """Of calls that could run, the one with the lowest priority goes first. With compressor="", TERSUM_SUM_COMPRESSOR
+    decides."""
+    options = {"scales": scales, "priority": priority, "compressor": compressor}
     if op == Adasum:
         return start("adasum", operation, name, process_set, tensors, outputs, result, **options)
     if op not in _OPERATORS:
@@ -49,14 +50,14 @@ def allreduce_async(tensor, average=None, name=None, op=None, prescale_factor=1.
                     process_set=global_process_set):
     """Combines the tensors of all ranks, by default to their average, into a new tensor."""
     return start_allreduce("allreduce", [tensor], [_empty_like(tensor)], name, _operator(op, average),
-                            (prescale_factor, postscale_factor), process_set, first)
+                            (prescale_factor, postscale_factor), process_set, first, compressor="")
 
 
 def allreduce_async_(tensor, average=None, name=None, op=None, prescale_factor=1.0, postscale_factor=1.0,
                      process_set=global_process_set):
     """allreduce_async() in place."""
     return start_allreduce("allreduce", [tensor], [tensor], name, _operator(op, average),
-                            (prescale_factor, postscale_factor), process_set, first)
+                            (prescale_factor, postscale_factor), process_set, first, compressor="")
 
 
 def allreduce_(tensor, average=None, name=None, op=None, prescale_factor=1.0, postscale_factor=1.0,
@@ -70,14 +71,14 @@ def grouped_allreduce_async(tensors, average=None, name=None, op=None, prescale_
                             process_set=global_process_set):
     """allreduce_async() of several tensors, all or none: one handle."""
     return start_allreduce("grouped_allreduce", tensors, [_empty_like(tensor) for tensor in tensors], name,
-                            _operator(op, average), (prescale_factor, postscale_factor), process_set)
+                            _operator(op, average), (prescale_factor, postscale_factor), process_set, compressor="")
 
 
 def grouped_allreduce_async_(tensors, average=None, name=None, op=None, prescale_factor=1.0, postscale_factor=1.0,
                              process_set=global_process_set):
     """grouped_allreduce_async() in place."""
     return start_allreduce("grouped_allreduce", tensors, tensors, name, _operator(op, average),
-                            (prescale_factor, postscale_factor), process_set)
+                            (prescale_factor, postscale_factor), process_set, compressor="")
 
 
 def grouped_allreduce_(tensors, average=None, name=None, op=None, prescale_factor=1.0, postscale_factor=1.0,
@@ -91,15 +92,20 @@ class _AllReduce(torch.autograd.Function):
     """Of one tensor or a group. The gradient is combined in the same way."""
 
     @staticmethod
-    def forward(ctx, operation, name, op, scales, process_set, *tensors):
-        ctx.arguments = operation, op, scales, process_set
+    def forward(ctx, operation, name, op, scales, process_set, compressor, *tensors):
+        ctx.arguments = operation, op, scales, process_set, compressor
         return synchronize(start_allreduce(operation, tensors, [_empty_like(tensor) for tensor in tensors], name, op,
-                                            scales, process_set))
+                                            scales, process_set, compressor=compressor))
 
     @staticmethod
     def backward(ctx, *gradients):
         operation, *rest = ctx.arguments
-        return (None,) * 5 + _AllReduce.apply(operation, None, *rest, *_dense(gradients))
+        return (None,) * 6 + _AllReduce.apply(operation, None, *rest, *_dense(gradients))
+
+
+def _exact_average(operation, gradients, process_set):
+    """For the backward pass of an operation that is no sum, and so stays exact."""
+    return _AllReduce.apply(operation, None, Average, (1.0, 1.0), process_set, "none", *_dense(gradients))
 
 
 def _compressed(compression, tensors, function):
@@ -114,7 +120,7 @@ def allreduce(tensor, average=None, name=None, compression=Compression.none, op=
     """The tensors of all ranks, combined, by default to their average."""
     op, scales = _operator(op, average), (prescale_factor, postscale_factor)
     return _compressed(compression, [tensor],
-                       lambda tensors: _AllReduce.apply("allreduce", name, op, scales, process_set, *tensors))[0]
+                       lambda tensors: _AllReduce.apply("allreduce", name, op, scales, process_set, "", *tensors))[0]
 
 
 def grouped_allreduce(tensors, average=None, name=None, compression=Compression.none, op=None, prescale_factor=1.0,
@@ -122,7 +128,7 @@ def grouped_allreduce(tensors, average=None, name=None, compression=Compression.
     """allreduce() of several tensors, all or none."""
     op, scales = _operator(op, average), (prescale_factor, postscale_factor)
     return _compressed(compression, tensors,
-                       lambda tensors: _AllReduce.apply("grouped_allreduce", name, op, scales, process_set, *tensors))
+                       lambda tensors: _AllReduce.apply("grouped_allreduce", name, op, scales, process_set, "", *tensors))
 
 
 def sparse_allreduce_async(tensor, name, op, process_set=global_process_set):
@@ -174,7 +180,7 @@ class _AllGather(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx, *gradients):
-        averages = grouped_allreduce(_dense(gradients), op=Average, process_set=ctx.process_set)
+        averages = _exact_average("grouped_allreduce", gradients, ctx.process_set)
         return (None,) * 3 + tuple(average.narrow(0, *part) for average, part in zip(averages, ctx.slices))
 
 
@@ -223,7 +229,7 @@ class _Broadcast(torch.autograd.Function):
     @staticmethod
     def backward(ctx, gradient):
         root_rank, process_set = ctx.arguments
-        average = allreduce(*_dense([gradient]), op=Average, process_set=process_set)
+        (average,) = _exact_average("allreduce", [gradient], process_set)
         return average if rank() == root_rank else torch.zeros_like(average), None, None, None
 
 
@@ -282,7 +288,8 @@ def alltoall(tensor, splits=None, name=None, process_set=global_process_set):
 def _start_reducescatter(operation, tensors, name, op, scales, process_set, result=without_rows):
     if op not in (Average, Sum):
         raise HorovodInternalError("reducescatter knows Average and Sum")
-    return start("reduce_scatter", operation, name, process_set, tensors, result=result, op=_OPERATORS[op], scales=scales)
+    return start("reduce_scatter", operation, name, process_set, tensors, result=result, op=_OPERATORS[op], scales=scales,
+                 compressor="")
 
 
 def reducescatter_async(tensor, name=None, op=Average, process_set=global_process_set, prescale_factor=1.0,

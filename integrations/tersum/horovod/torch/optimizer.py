@@ -12,6 +12,7 @@ from tersum._tensors import as_real, store
 from tersum._unused import is_lossy, warn_of_auto, watch
 
 from .. import _job
+from .._compression import is_overruled
 from ..common.exceptions import HorovodInternalError
 from ._checkpoints import RESIDUALS, LazyResiduals
 from ._reducer import Reducer
@@ -254,7 +255,7 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
 
     named_parameters: usually model.named_parameters().
     compression: Compression.none, .fp16, one of your own, or a compressor of Tersum, as
-        Compression.spec("topk:ratio=0.01+ef"). TERSUM_COMPRESSOR takes the place of Compression.none.
+        Compression.spec("topk:ratio=0.01+ef"). TERSUM_COMPRESSOR takes the place of .none and .fp16.
     backward_passes_per_step: gradients of so many passes are added up first.
     op: Average, Sum or Adasum.
     gradient_predivide_factor: of an average: gradients are divided by it before they are added, and the rest after.
@@ -276,7 +277,7 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
         result._begin(named_parameters, compression, backward_passes_per_step)
     else:
         is_asked = is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES")
-        if is_asked and compression is Compression.none and op in (Average, Sum):
+        if is_overruled(compression, op) or (is_asked and compression is Compression.none and op in (Average, Sum)):
             compression = Spec("")
         elif compression is Compression.none and op in (Average, Sum):
             warn_of_auto(_job.job().sets[0].communicator)

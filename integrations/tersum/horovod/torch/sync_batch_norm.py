@@ -5,15 +5,15 @@ import itertools
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from .mpi_ops import Sum, allreduce_, size
+from .mpi_ops import Sum, global_process_set, size, start_allreduce, synchronize
 
 _numbers = itertools.count()
 
 
 def _total(name, *sums):
-    """The sums of all ranks, in one call."""
+    """The sums of all ranks, in one exact call."""
     joined = torch.cat([part.reshape(-1) for part in sums])
-    allreduce_(joined, name=name, op=Sum)
+    synchronize(start_allreduce("allreduce", [joined], [joined], name, Sum, (1.0, 1.0), global_process_set))
     return joined.split([part.numel() for part in sums])
 
 
