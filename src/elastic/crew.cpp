@@ -42,9 +42,8 @@ void Crew::connect(const Epoch& epoch, Id id) {
   config.join_timeout = std::min(config.join_timeout, 2 * config.heartbeat_timeout);
   config.shutdown_timeout = std::min<std::chrono::milliseconds>(config.shutdown_timeout, kFarewell);
   // Connecting cannot be interrupted, so another thread does it.
-  auto connecting =
-      std::async(std::launch::async,
-                 [config] { return Communicator(Communicator::connect(config).state()); });
+  auto connecting = std::async(
+      std::launch::async, [config] { return Communicator(Communicator::connect(config).state()); });
   try {
     while (connecting.wait_for(kLookInterval) != std::future_status::ready) require_unbroken();
   } catch (const Error&) {

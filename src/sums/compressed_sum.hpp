@@ -17,6 +17,7 @@
 #include "src/engine/engine.hpp"
 #include "src/engine/external_event.hpp"
 #include "src/exchange/device_gradients.hpp"
+#include "src/exchange/host_layout.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {

@@ -9,6 +9,7 @@
 #include <set>
 #include <tuple>
 
+#include "src/exchange/sizes/device_sizes.hpp"
 #include "src/sums/compressed_sum.hpp"
 
 namespace tersum::runtime {

@@ -259,10 +259,8 @@ TEST(SumVariable, LeavesTheWeightsOfASyncExact) {
   const SumCall call{"", 20'000, DType::Float32, ReduceOp::Average};
   each_rank(2, [&](int rank) {
     Floats weights(call.count);
-    ModelSync sync(
-        world[static_cast<std::size_t>(rank)],
-        {{"w", weights}},
-        SyncPlan("local:steps=4"));
+    ModelSync sync(world[static_cast<std::size_t>(rank)], {{"w", weights}},
+                   SyncPlan("local:steps=4"));
     std::ranges::copy(as_floats(call.dtype, call.input_of(rank, 2)), weights.begin());
     sync.average();
     EXPECT_EQ(weights, exact_output(call, rank, 2));
