@@ -10,6 +10,7 @@ from ._arrays import view
 from ._library import (DTYPES, OPERATORS, CallOptions, DeltaShard, DeltaStatistics, InvalidArgument, call, choose,
                        destructor, get)
 from ._settings import check_torch_variables
+from ._unused import note_sums
 from ._work import Work
 
 _TICKET_BYTES = 128
@@ -69,6 +70,8 @@ class Communicator:
         with _configuration(settings) as config:
             call("connect", config, ctypes.byref(handle))
         self._own(handle)
+        if self._compressor is None:
+            note_sums()
 
     @classmethod
     def beside(cls, address):

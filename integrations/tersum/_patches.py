@@ -399,7 +399,7 @@ BEFORE_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_pre_hook", _before)
 # The launcher also uses this one, besides its patch of forward().
 NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)
 
-# The first is used with GPUs, the second to warn of a TERSUM_COMPRESSOR that nothing uses.
+# The first is used with GPUs, the second to warn of a compressor that nothing uses.
 NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 

@@ -1,4 +1,4 @@
-"""Warns when an environment variable names a compressor that no model uses."""
+"""Warns when an environment variable names a compressor that nothing uses."""
 
 from __future__ import annotations
 
@@ -15,6 +15,18 @@ from ._library import call
 _log = logging.getLogger("tersum")
 _settled: set[str] = set()  # the variables that were used, or have been warned about
 _hooks: list[Any] = []
+
+_SUMS = "TERSUM_SUM_COMPRESSOR"
+_FOR_MODELS = (
+    "no model uses it. It applies to DDP, FSDP and DeepSpeed under `python -m tersum.torch`, and "
+    "to compress(model) without a compressor."
+)
+_ADVICE = {
+    "TERSUM_COMPRESSOR": _FOR_MODELS,
+    "TERSUM_COMPRESSOR_RULES": _FOR_MODELS,
+    _SUMS: 'it reaches no call of NCCL or Gloo. Use init_process_group("tersum"), or compress the '
+    "gradients alone with TERSUM_COMPRESSOR under `python -m tersum.torch`.",
+}
 
 
 def is_lossy(name: str) -> bool:
@@ -34,25 +46,25 @@ def note_exchange(compressor: str | None, rules: object) -> None:
         _settled.add("TERSUM_COMPRESSOR_RULES")
 
 
-def warn_of_auto(communicator: Any) -> None:
-    """Lets the library say that TERSUM_AUTO does not compress this front end's gradients.
+def note_sums() -> None:
+    """Suppresses that warning for TERSUM_SUM_COMPRESSOR: the program has a group that reads it."""
+    _settled.add(_SUMS)
 
-    Call it if they travel by plain collectives only because nothing has named a compressor.
+
+def warn_of_auto(communicator: Any) -> None:
+    """Lets the library say that TERSUM_AUTO or TERSUM_SUM_COMPRESSOR misses these gradients.
+
+    Call it if they travel without a compressor that TERSUM_COMPRESSOR would give them.
     """
     call("comm_warn_of_auto", communicator.handle)
 
 
 def _warn() -> None:
-    """Warns if TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES is set but unused, once for each."""
-    for name in "TERSUM_COMPRESSOR", "TERSUM_COMPRESSOR_RULES":
+    """Warns of each variable that names a compressor but is unused, once."""
+    for name, advice in _ADVICE.items():
         if is_lossy(name) and name not in _settled:
             _settled.add(name)
-            _log.warning(
-                "tersum: %s=%s is set, but no model uses it. It applies to DDP, FSDP and DeepSpeed "
-                "under `python -m tersum.torch`, and to compress(model) without a compressor.",
-                name,
-                _settings.variable(name),
-            )
+            _log.warning("tersum: %s=%s is set, but %s", name, _settings.variable(name), advice)
 
 
 def _is_first_rank() -> bool:
@@ -65,22 +77,24 @@ def _is_first_rank() -> bool:
 
 
 def _after_step(*_: Any) -> None:
-    """Warns once, on rank 0, if TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES is set but unused.
+    """Warns once, on rank 0, of each variable that names a compressor but is unused.
 
     It runs after optimizer steps and at exit, and is silent after an uncaught exception.
     """
     has_failed = hasattr(sys, "last_value")
-    if len(_settled) < 2 and not has_failed and _is_first_rank():
+    if len(_settled) < len(_ADVICE) and not has_failed and _is_first_rank():
         _warn()
 
 
 @functools.cache
 def watch() -> None:
-    """Arranges a warning if TERSUM_COMPRESSOR or TERSUM_COMPRESSOR_RULES is set but not used.
+    """Arranges a warning of each variable that names a compressor but is not used.
 
     Rank 0 logs it after the first optimizer step, or else at exit.
     """
-    if is_lossy("TERSUM_COMPRESSOR") or is_lossy("TERSUM_COMPRESSOR_RULES"):
+    if not is_lossy(_SUMS):
+        note_sums()  # So the hook has nothing to do once a model uses the other variables.
+    if any(map(is_lossy, _ADVICE)):
         from . import _patches
 
         _hooks.append(_patches.AFTER_STEP.add(_after_step))

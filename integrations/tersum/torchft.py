@@ -36,7 +36,7 @@ except ModuleNotFoundError as error:
 from . import _torch_private
 from ._communicator import Communicator
 from ._library import InvalidArgument
-from ._unused import is_lossy
+from ._unused import is_lossy, note_sums
 from .torch import _GPUS
 from .torch._backend import end_callbacks_at_exit, extension
 from .torch._compressed import COMPRESSIBLE, compressed_all_reduce, compressed_bytes
@@ -261,6 +261,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         if isinstance(timeout, str):
             raise TypeError(f'the first argument is the timeout: write compressor="{timeout}"')
         _require_known_callers()
+        note_sums()
         super().__init__(timeout)
         self._compressor = _checked(compressor)
         self._quorum: _Quorum | None = None

@@ -121,7 +121,7 @@ int tersum_named_sent_bytes(const tersum_named_t* named, uint64_t* bytes) {
 int tersum_comm_warn_of_auto(const tersum_comm_t* comm) {
   return guarded([&] {
     const std::vector<tersum::Gradient> any_gradient(1);
-    tersum::warn_if_auto_is_ignored(required(comm, "comm").communicator, any_gradient, {});
+    tersum::warn_of_wrong_variable(required(comm, "comm").communicator, any_gradient, {});
   });
 }
 

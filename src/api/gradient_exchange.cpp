@@ -40,7 +40,7 @@ GradientExchange::GradientExchange(Communicator communicator, std::vector<Gradie
   communicator.state()->session->require_usable();
   communicator = Communicator(communicator.state());  // which is exact
   exchange_ = std::make_shared<CurrentExchange>(communicator, gradients, options);
-  warn_if_auto_is_ignored(communicator, gradients, options);
+  warn_of_wrong_variable(communicator, gradients, options);
 } catch (...) {
   rethrow_as_error("a gradient exchange cannot be made");
 }

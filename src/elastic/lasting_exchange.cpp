@@ -126,7 +126,7 @@ void LastingExchange::open(Communicator communicator, std::uint64_t step) {
   // A kernel that waits for a peer would hold the program's streams when that peer is lost.
   if (bytes_ > host_bytes_) communicator.share_device();
   auto state = ExchangeState::open(communicator, gradients_, options_, true);
-  warn_if_auto_is_ignored(communicator, gradients_, options_);
+  warn_of_wrong_variable(communicator, gradients_, options_);
   if (!saved_.empty()) {
     const std::vector<std::span<const std::byte>> views(saved_.begin(), saved_.end());
     state->load(views, ExchangeState::Source::Member);

@@ -153,25 +153,29 @@ std::string usual_spelling(const std::string& variable, const std::string& text)
   return std::string(compressors::trim(text));
 }
 
-void warn_if_auto_is_ignored(const Communicator& communicator,
-                             const std::vector<Gradient>& gradients,
-                             const ExchangeOptions& options) {
+void warn_of_wrong_variable(const Communicator& communicator,
+                            const std::vector<Gradient>& gradients,
+                            const ExchangeOptions& options) {
   static std::atomic_flag has_warned;
   if (communicator.rank() != 0 || communicator.size() == 1 || options.compressor) return;
   const SettingsEnvironment environment = read_settings_environment();
+  const Config& config = communicator.config();
   const std::string spec = value_in(environment, "TERSUM_AUTO");
-  if (spec.empty() || !switch_of(spec).value_or(true)) return;
+  const bool is_for_sums = config.sum_compressor != "none";
+  if (!is_for_sums && (spec.empty() || !switch_of(spec).value_or(true))) return;
   for (const char* const deciding : {"TERSUM_COMPRESSOR", "TERSUM_TORCH_SYNC"})
     if (!value_in(environment, deciding).empty()) return;
-  const Config& config = communicator.config();
   if (!is_dense_by_default(config, gradients, options) || has_warned.test_and_set()) return;
-  const bool is_valid = package_problem(PackageKind::Auto, spec).empty();
+  const std::string cause =
+      is_for_sums ? "TERSUM_SUM_COMPRESSOR reaches only the program's own sums, and not the "
+                    "gradients of an optimizer or a gradient exchange"
+                  : "TERSUM_AUTO applies only to models that torch.distributed trains, so this "
+                    "exchange sends dense gradients";
+  const std::string& wanted = is_for_sums ? config.sum_compressor : spec;
+  const bool is_valid = package_problem(PackageKind::Auto, wanted).empty();
   Logger(config.log)
-      .warn(
-          "TERSUM_AUTO applies only to models that torch.distributed trains, so this exchange "
-          "sends "
-          "dense gradients. To compress them, set TERSUM_COMPRESSOR=" +
-          (is_valid ? spec : "preset:lean"));
+      .warn(cause +
+            ". To compress them, set TERSUM_COMPRESSOR=" + (is_valid ? wanted : "preset:lean"));
 }
 
 }  // namespace tersum

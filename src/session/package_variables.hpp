@@ -26,10 +26,10 @@ std::vector<std::string> package_problems(const SettingsEnvironment& environment
 /// An invalid value is only trimmed. Error InvalidArgument if `variable` is a misspelt name.
 std::string usual_spelling(const std::string& variable, const std::string& text);
 
-/// Call it for a new exchange. If only TERSUM_AUTO names a compressor for it, rank 0 says what to
-/// set instead, once in a process. The exchanges that TERSUM_AUTO makes all name their compressors.
-void warn_if_auto_is_ignored(const Communicator& communicator,
-                             const std::vector<Gradient>& gradients,
-                             const ExchangeOptions& options);
+/// Call it for a new exchange. If only TERSUM_AUTO or TERSUM_SUM_COMPRESSOR names a compressor,
+/// rank 0 says what to set instead, once in a process. The exchanges that TERSUM_AUTO makes all name
+/// their compressors.
+void warn_of_wrong_variable(const Communicator& communicator,
+                            const std::vector<Gradient>& gradients, const ExchangeOptions& options);
 
 }  // namespace tersum

@@ -3,6 +3,7 @@
 #include <string>
 
 #include "compressors/rules.hpp"
+#include "src/base/log.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum {
@@ -18,15 +19,29 @@ std::string advice_on_sums(const Config& config) {
     return {};
   const bool fits = compressors::state_of(*make_compressor(config.compressor)).empty();
   return "TERSUM_COMPRESSOR reaches only gradient exchanges, and most of this job's bytes are "
-         "plain "
-         "sums of floats. To compress those between hosts, set TERSUM_SUM_COMPRESSOR=" +
+         "plain sums of floats. To compress those between hosts, set TERSUM_SUM_COMPRESSOR=" +
          (fits ? config.compressor : "preset:lean");
+}
+
+/// A gradient exchange advises +ef for such a method, which no sum can have.
+void warn_if_most_is_dropped(const Config& config) {
+  static std::atomic_flag has_warned;
+  if (config.sum_compressor == "none") return;
+  const auto method = make_compressor(config.sum_compressor);
+  const CompressorTraits& traits = method->traits();
+  if (!traits.sparse || traits.bias == Bias::Unbiased || has_warned.test_and_set()) return;
+  Logger(config.log)
+      .warn("TERSUM_SUM_COMPRESSOR=" + config.sum_compressor +
+            " leaves elements out of each sum, and they are lost, since a sum has no error "
+            "feedback. For training, use preset:lean");
 }
 
 }  // namespace
 
 SumChoice::SumChoice(const Session& session)
-    : session_(session), advice_(session.rank() == 0 ? advice_on_sums(session.config()) : "") {}
+    : session_(session), advice_(session.rank() == 0 ? advice_on_sums(session.config()) : "") {
+  if (session.rank() == 0) warn_if_most_is_dropped(session.config());
+}
 
 std::string_view SumChoice::spec_for(const runtime::Group& group, std::size_t count, DType dtype,
                                      ReduceOp op, int passes) {

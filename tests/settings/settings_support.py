@@ -25,13 +25,14 @@ with tersum.Communicator() as world:
 """
 
 HOROVOD = """
-import torch
+import sys, torch
 import horovod.torch as hvd
 hvd.init()
 model = torch.nn.Linear(256, 256)
 hvd.broadcast_parameters(model.state_dict(), 0)
 plain = torch.optim.SGD(model.parameters(), lr=0.1)
-optimizer = hvd.DistributedOptimizer(plain, model.named_parameters())
+compression = getattr(hvd.Compression, sys.argv[1])
+optimizer = hvd.DistributedOptimizer(plain, model.named_parameters(), compression)
 for _ in range(3):
     optimizer.zero_grad()
     model(torch.randn(4, 256)).square().mean().backward()
@@ -69,7 +70,7 @@ def exchange(options=None, **variables):
     return run(*words, ranks=2, **with_prefix(variables)).stdout
 
 
-def horovod(**variables):
+def horovod(compression="none", **variables):
     """Returns the output of two ranks that train with Horovod's interface."""
-    words = "-n", 2, "--horovod", "--", sys.executable, "-c", HOROVOD
+    words = "-n", 2, "--horovod", "--", sys.executable, "-c", HOROVOD, compression
     return run(TOOLS / "tersum-run", *words, **with_prefix(variables)).stdout

@@ -1,4 +1,4 @@
-"""What a job says at its start: what it uses, and that TERSUM_AUTO does not reach it."""
+"""What a job says at its start: what it uses, and which variable does not reach it."""
 
 import re
 import sys
@@ -42,6 +42,39 @@ def test_so_is_one_in_python_and_the_advice_works():
 def test_so_is_a_script_for_horovod():
     output = horovod(AUTO=LEAN)
     assert output.count(ADVICE + LEAN) == 1 and len(re.findall("dense$", output, re.M)) == 2
+
+
+def test_the_variable_for_sums_says_that_it_misses_an_exchange():
+    assert exchange(SUM_COMPRESSOR=LEAN).count(ADVICE + LEAN) == 1
+    assert ADVICE not in exchange(SUM_COMPRESSOR=LEAN, COMPRESSOR="none")
+    assert ADVICE not in exchange({"compressor": "none"}, SUM_COMPRESSOR=LEAN)
+
+
+@pytest.mark.one_case_in_ci
+@pytest.mark.parametrize("compression", ["fp16", "none"])
+def test_and_that_it_misses_horovods_optimizer(compression):
+    output = horovod(compression, SUM_COMPRESSOR=LEAN)
+    assert output.count(ADVICE + LEAN) == output.count("TERSUM_SUM_COMPRESSOR") == 1, output
+
+
+ON_GLOO = """
+import torch, tersum.torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+tersum.torch.compress(model, "fp16")  # Its own communicator does not count as a use.
+torch.distributed.all_reduce(torch.ones(20000))
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_and_that_it_misses_gloo():
+    output = run(sys.executable, "-c", ON_GLOO, ranks=2, TERSUM_SUM_COMPRESSOR=LEAN).stdout
+    assert output.count('init_process_group("tersum")') == 1, output
+
+
+@pytest.mark.parametrize(("spec", "lines"), [("topk", 1), ("randomk", 1), ("qint:bits=8", 0)])
+def test_a_variable_that_drops_elements_of_sums_is_warned_of(spec, lines):
+    assert exchange(SUM_COMPRESSOR=spec).count("leaves elements out of each sum") == lines
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import logging
 import sys
 from typing import Any
 
-from tersum._unused import is_lossy
+from tersum._unused import is_lossy, warn_of_auto
 
 from . import _job
 from ._basics import Average, Sum
@@ -90,12 +90,21 @@ class Compression:
 
 def is_overruled(compression: Any, op: int) -> bool:
     """Returns whether TERSUM_COMPRESSOR takes the place of an optimizer's Compression.fp16."""
-    is_open = compression is FP16Compressor and op in (Average, Sum)
-    if not (is_open and is_lossy("TERSUM_COMPRESSOR")):
+    if compression is not FP16Compressor or op not in (Average, Sum):
+        return False
+    if not is_lossy("TERSUM_COMPRESSOR"):
+        if _job.is_initialized():
+            _tell_of_the_variable_for_sums()
         return False
     if not _job.is_initialized() or _job.rank() == 0:
         _tell_of_overruling()
     return True
+
+
+@functools.cache
+def _tell_of_the_variable_for_sums() -> None:
+    if is_lossy("TERSUM_SUM_COMPRESSOR"):
+        warn_of_auto(_job.job().sets[0].communicator)
 
 
 @functools.cache

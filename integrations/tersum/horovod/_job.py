@@ -6,7 +6,7 @@ import socket
 import threading
 
 import tersum
-from tersum import _library, _settings
+from tersum import _library, _settings, _unused
 from tersum._exchange import fetch
 from tersum._library import NAMED_KINDS, OPERATORS, NamedCall, NamedTensor
 from tersum._work import Work
@@ -84,6 +84,7 @@ class _Job:
     def __init__(self, communicator):
         self.rank, self.size = communicator.rank, communicator.size
         _environment.check_size(self.size)
+        _unused.note_sums()
         self.sets = {0: _Set(0, list(range(self.size)), communicator)}
         self.next_set = 1
         host = _settings.variable("TERSUM_HOST_ID") or socket.gethostname()

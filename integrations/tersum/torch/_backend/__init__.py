@@ -8,7 +8,7 @@ import os
 from typing import Any
 
 from ... import _patches
-from ..._unused import is_lossy
+from ..._unused import is_lossy, note_sums
 from .._build import load
 from .._groups import exact_sums, job_name
 from .._rendezvous import reconfigure_settings, rendezvous
@@ -44,6 +44,7 @@ def create(options: Any) -> Any:
     blocks = os.environ.get("TORCH_NCCL_BLOCKING_WAIT", "0").lower()
     extension.set_blocking_wait(blocks in ("1", "y", "yes", "t", "true"))
     end_callbacks_at_exit(os.getpid())
+    note_sums()
     if is_lossy("TERSUM_SUM_COMPRESSOR") and not _patches.SYNC_BATCH_NORM.is_active:
         _patches.SYNC_BATCH_NORM.add(_exactly)
     store, rank, size = options.store, options.group_rank, options.group_size
