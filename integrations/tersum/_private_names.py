@@ -50,6 +50,7 @@ NAMES = {
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",
     "torch.nn.modules.module:Module": "_parameters",
+    "torch.nn.modules._functions:SyncBatchNorm": "backward",
     # Optimizers, clipping and loss scales
     "torch.optim.optimizer": """
         hooked register_optimizer_step_post_hook register_optimizer_step_pre_hook""",

@@ -181,7 +181,7 @@ def train():
 
 
 if job.trigger == "connecting" and rank == 1:
-    sys.modules["tersum.torch._groups"].Communicator = hold_up
+    sys.modules["tersum.torch._groups"].ExactCommunicator = hold_up
 measured, flags = {}, []
 reasons_to_save = (Preempted, dist.DistError) if job.handler == "flags" else Preempted
 signal.signal(signal.SIGTERM, leave)
