@@ -259,6 +259,7 @@ const std::map<std::string, std::function<int()>> kWays{
          say_error([] { (void)world.split(0); });
          return 3;
        });
+       world.barrier().wait();  // Or a fast rank would end the receive before the other has forked.
        world.send(values.data(), 1, DType::Float32, 1 - world.rank()).wait();
        pending.wait();
        sum().wait();
