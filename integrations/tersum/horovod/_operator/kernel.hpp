@@ -43,7 +43,8 @@ Owned<Tensor> copy_of(const void* data, int dtype, const Shape& shape);
 template <class T>
 std::vector<T> values_of(const Owned<Tensor>& tensor) {
   const auto* first = static_cast<const T*>(tf.TensorData(tensor.get()));
-  return {first, first + tf.TensorByteSize(tensor.get()) / sizeof(T)};
+  const std::size_t count = tf.TensorByteSize(tensor.get()) / sizeof(T);
+  return {first, first + count};
 }
 
 std::string text_attribute(Construction* node, const char* name);

@@ -88,6 +88,7 @@ struct TensorFlow {
 };
 
 struct Library {
+// NOLINTNEXTLINE(bugprone-macro-parentheses): the argument is the name that it declares.
 #define TERSUM_MEMBER(name) std::add_pointer_t<decltype(tersum_##name)> name = nullptr;
   TERSUM_OWN_FUNCTIONS(TERSUM_MEMBER)
 #undef TERSUM_MEMBER
