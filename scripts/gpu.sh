@@ -83,7 +83,7 @@ device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>
 if [ -n "$build_it" ]; then
   step configure 300 cmake -S . -B "$build" -G Ninja -DCMAKE_BUILD_TYPE=Release -DTERSUM_CUDA=ON -DTERSUM_BENCH=ON
   step build 3600 cmake --build "$build" --target tersum cuda_test transport_test src_device_test \
-    compressors_cuda queues_cuda tersum-perf tersum-run
+    src_device_specs_test compressors_cuda queues_cuda tersum-perf tersum-run
   [ "$failed" -eq 0 ] || finish
 fi
 {
@@ -121,6 +121,7 @@ tests() {
   step peer_tests 300 "$build/tests/cuda/cuda_test" --gtest_filter="-$single" --gtest_output="json:$results/peer_tests.json"
   step ucx_tests 60 "$build/tests/transport/transport_test" --gtest_filter='Ucx.*' --gtest_output="json:$results/ucx_tests.json"
   device_steps "" "" "$build/tests/src/src_device_test"
+  step specs_tests 300 "$build/tests/src/src_device_specs_test" --gtest_output="json:$results/specs_tests.json"
   ! has_torch || torch_tests
 }
 

@@ -25,11 +25,13 @@
 #include <array>
 #include <bit>
 #include <cmath>
+#include <cstring>
 #include <numeric>
 #include <vector>
 
 #include "compressors/decorators.hpp"
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/methods/coded.hpp"
 #include "compressors/wire/block_scales.hpp"
 #include "compressors/wire/philox.hpp"
 #include "compressors/wire/wire_ids.hpp"
@@ -79,7 +81,7 @@ void flip_signs(const SliceContext& context, std::span<float> x) {
   }
 }
 
-class Rotated final : public Compressor {
+class Rotated final : public Compressor, public SecondStage {
  public:
   Rotated(std::shared_ptr<const Compressor> base, RotationScale scale, const std::string& decorator)
       : base_(std::move(base)),
@@ -151,6 +153,25 @@ class Rotated final : public Compressor {
     std::vector<float> decoded(accumulator.size());
     decompress(payload, context, decoded);
     kernels::add_scaled(accumulator.data(), scale, decoded.data(), decoded.size());
+  }
+
+  std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const override {
+    const std::size_t scales = scale_bytes(count);
+    const auto inner = payload.subspan(kHeaderBytes, payload.size() - kHeaderBytes - scales);
+    const std::size_t bytes = pack_payload(*base_, inner, count);
+    std::memmove(inner.data() + bytes, inner.data() + inner.size(), scales);
+    begin_payload(traits_, flags(), count, bytes + scales, payload);
+    return kHeaderBytes + bytes + scales;
+  }
+
+  void unpack_plain(std::span<const std::byte> payload, std::size_t count,
+                    std::span<std::byte> plain) const override {
+    const std::size_t scales = scale_bytes(count);
+    if (payload.size() < kHeaderBytes + scales) refuse_payload(traits_, "it is cut off");
+    const auto body = checked_body(traits_, flags(), count, payload.size() - kHeaderBytes, payload);
+    const auto out = begin_payload(traits_, flags(), count, plain.size() - kHeaderBytes, plain);
+    unpack_payload(*base_, body.first(body.size() - scales), count, out.first(out.size() - scales));
+    std::ranges::copy(body.last(scales), out.last(scales).begin());
   }
 
  private:

@@ -13,7 +13,7 @@ namespace {
 constexpr std::uint8_t kCoded = 0x80;
 constexpr std::size_t kSizeBytes = sizeof(std::uint32_t);
 
-class Coded : public Compressor {
+class Coded : public Compressor, public SecondStage {
  public:
   Coded(std::shared_ptr<const Compressor> base, std::shared_ptr<const BodyCode> code,
         std::string_view decorator)
@@ -41,6 +41,15 @@ class Coded : public Compressor {
   std::size_t compress(std::span<const float> input, const SliceContext& context,
                        CompressorState* state, std::span<std::byte> payload) const override {
     return pack(payload.first(base_->compress(input, context, state, payload)), input.size());
+  }
+
+  std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const override {
+    return pack(payload.first(pack_payload(*base_, payload, count)), count);
+  }
+  void unpack_plain(std::span<const std::byte> payload, std::size_t count,
+                    std::span<std::byte> plain) const override {
+    std::vector<std::byte> room;
+    unpack_payload(*base_, decoded(payload, count, room), count, plain);
   }
 
   /// Codes a payload of the base in its place; returns its size.
@@ -117,23 +126,23 @@ class CodedInPieces final : public Coded, public PiecewiseMethod {
   }
 };
 
-const Coded* coded_in(const Compressor& method) {
+const SecondStage* stage_in(const Compressor& method) {
   const auto* around = dynamic_cast<const AroundMethod*>(&method);
-  return dynamic_cast<const Coded*>(around != nullptr ? &around->base() : &method);
+  return around != nullptr ? stage_in(around->base()) : dynamic_cast<const SecondStage*>(&method);
 }
 
 }  // namespace
 
 std::size_t pack_payload(const Compressor& method, std::span<std::byte> payload,
                          std::size_t count) {
-  const Coded* const coded = coded_in(method);
-  return coded != nullptr ? coded->pack(payload, count) : payload.size();
+  const SecondStage* const stage = stage_in(method);
+  return stage != nullptr ? stage->pack_plain(payload, count) : payload.size();
 }
 
 void unpack_payload(const Compressor& method, std::span<const std::byte> payload, std::size_t count,
                     std::span<std::byte> plain) {
-  std::vector<std::byte> room;
-  if (const Coded* const coded = coded_in(method)) payload = coded->decoded(payload, count, room);
+  if (const SecondStage* const stage = stage_in(method))
+    return stage->unpack_plain(payload, count, plain);
   if (payload.size() != plain.size()) refuse_payload(method.traits(), "its size is wrong");
   std::ranges::copy(payload, plain.begin());
 }
@@ -141,7 +150,7 @@ void unpack_payload(const Compressor& method, std::span<const std::byte> payload
 std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compressor> base,
                                                  std::shared_ptr<const BodyCode> code,
                                                  std::string_view decorator) {
-  if (dynamic_cast<const Coded*>(base.get()) != nullptr) {
+  if (dynamic_cast<const Coded*>(stage_in(*base)) != nullptr) {
     throw Error(Code::InvalidArgument, base->spec() + ": its payloads are coded already; remove '" +
                                            std::string(decorator) + "'");
   }

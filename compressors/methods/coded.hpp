@@ -23,6 +23,16 @@ class BodyCode {
                       std::span<std::byte> body) const = 0;
 };
 
+/// A method whose payloads may have such a code, or hold a payload that has.
+class SecondStage {
+ public:
+  virtual ~SecondStage() = default;
+  /// As pack_payload() and unpack_payload() below.
+  virtual std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const = 0;
+  virtual void unpack_plain(std::span<const std::byte> payload, std::size_t count,
+                            std::span<std::byte> plain) const = 0;
+};
+
 /// `base` with its bodies coded, where that saves bytes. Flag 0x80, which `base` must not use, says
 /// so; then the body is: uint32 size of the body of `base`, its code. `decorator` goes behind the
 /// spec. Error InvalidArgument if the bodies of `base` are coded already.

@@ -20,7 +20,7 @@ std::unique_ptr<DeviceCompressor> coder_of(const Compressor& compressor) {
 }
 
 CompressedMethod::Form form_of(const Compressor& compressor, const MethodParameters& parameters) {
-  if (parameters.wire_id == compressors::wire_id::kNone) {
+  if (parameters.wire_id == compressors::wire_id::kNone && compressor.traits().fixed_size) {
     throw Error(Code::Unsupported, "none compresses nothing: use PeerCommunicator::all_reduce()");
   }
   if (compressor.traits().aggregation == Aggregation::SparseMerge) {
@@ -29,7 +29,7 @@ CompressedMethod::Form form_of(const Compressor& compressor, const MethodParamet
   if (parameters.wire_id == compressors::wire_id::kRandomK) return CompressedMethod::Form::Linear;
   const bool tiles =
       parameters.block == 0 || (std::has_single_bit(parameters.block) && parameters.block <= kTile);
-  return parameters.has_kernels && tiles && parameters.arrays < 2
+  return parameters.has_kernels && tiles && parameters.arrays < 2 && compressor.traits().fixed_size
              ? CompressedMethod::Form::Fused
              : CompressedMethod::Form::Composed;
 }

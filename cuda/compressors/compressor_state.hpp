@@ -9,6 +9,7 @@
 #include "compressors/wire/written_ranges.hpp"
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/stream.hpp"
+#include "cuda/twins/recipe.hpp"
 
 namespace tersum::gpu {
 
@@ -19,17 +20,32 @@ namespace tersum::gpu {
 /// order of the streams that they are given.
 class DeviceCompressorState {
  public:
-  /// Zero at first (the memory is cleared in `stream`). Allocates: make it once per gradient. With
-  /// `masked` it has masks.
-  DeviceCompressorState(std::size_t arrays, std::size_t count, StreamView stream,
-                        bool masked = false);
+  enum Form {
+    kPlain,
+    kMasked,  ///< it has masks
+    kSmall,   ///< the array is one of twins::SmallBlock; it is saved as fp32
+  };
+  static Form form_for(const twins::Feedback& feedback) noexcept {
+    return feedback.kind == twins::Feedback::kSmall ? kSmall : kPlain;
+  }
 
+  /// Zero at first (the memory is cleared in `stream`). Allocates: make it once per gradient.
+  DeviceCompressorState(std::size_t arrays, std::size_t count, StreamView stream,
+                        Form form = kPlain);
+  /// The device memory that such a state takes.
+  static std::size_t bytes_for(std::size_t arrays, std::size_t count, Form form) noexcept;
+
+  Form form() const noexcept { return form_; }
+  /// Offsets are multiples of this.
+  std::size_t block() const noexcept;
   std::size_t arrays() const noexcept { return arrays_; }
   std::size_t count() const noexcept { return count_; }
 
   /// Elements from `offset` on of array `index`: [count - offset], on the device.
   const float* current(std::size_t index, std::size_t offset) const noexcept;
   float* next(std::size_t index, std::size_t offset) const noexcept;
+  /// Both of all arrays.
+  twins::Arrays arrays_from(std::size_t offset) const noexcept;
 
   /// Masked states only: [mask_words()] bits, one per element, first element in the lowest bit.
   /// Where a bit is set, the element of every array is zero whatever the memory of the array holds.
@@ -48,7 +64,7 @@ class DeviceCompressorState {
   void mark_written(std::size_t offset, std::size_t count) { written_.add(offset, count); }
 
   /// What a method remembers to be faster, and what no result depends on: kHintWords words on the
-  /// device, zero at first. Never saved, not rolled back.
+  /// device, zero at first. Never saved, not rolled back. The word behind them stays zero.
   static constexpr std::size_t kHintWords = 8;
   std::uint32_t* hint() const noexcept;
 
@@ -74,6 +90,7 @@ class DeviceCompressorState {
   std::byte* array(std::size_t index, bool next) const noexcept;
   std::uint32_t* mask(bool next) const noexcept;
 
+  Form form_;
   std::size_t arrays_;
   std::size_t count_;
   std::size_t stride_;  // bytes from one array to the next

@@ -43,8 +43,7 @@ Status DecodeStatus::status() const {
 
 std::unique_ptr<DeviceCompressorState> DeviceCompressor::make_state(std::size_t count,
                                                                     StreamView stream) const {
-  return std::make_unique<DeviceCompressorState>(arrays_, count, stream,
-                                                 arrays_ > 0 && masks_sent());
+  return std::make_unique<DeviceCompressorState>(arrays_, count, stream, state_form());
 }
 
 void DeviceCompressor::check_workspace(std::size_t count, std::span<std::byte> workspace) const {
@@ -84,7 +83,7 @@ void DeviceCompressor::compress(StreamView stream, const float* input, std::size
   Input in{input, count, nullptr, nullptr, nullptr, nullptr, momentum_, nullptr, nullptr, nullptr};
   if (state != nullptr && state->arrays() == arrays_) in.hint = state->hint();
   if (arrays_ > 0) {
-    if (state == nullptr || state->arrays() != arrays_ || state->masked() != masks_sent()) {
+    if (state == nullptr || state->arrays() != arrays_ || state->form() != state_form()) {
       throw Error(Code::InvalidArgument,
                   spec_ + ": compress() needs the state that make_state() of it gave");
     }
@@ -98,6 +97,10 @@ void DeviceCompressor::compress(StreamView stream, const float* input, std::size
       throw Error(Code::InvalidArgument, spec_ + " works on whole gradients only; this one has " +
                                              std::to_string(state->count()) + " elements, not " +
                                              std::to_string(count));
+    }
+    if (context.offset % state->block() != 0) {
+      throw Error(Code::InvalidArgument, spec_ + ": slices begin at multiples of " +
+                                             std::to_string(state->block()) + " elements");
     }
     in.mask = state->current_mask();
     in.mask_next = state->next_mask();

@@ -64,11 +64,15 @@ class DeviceCompressor {
   /// the host knows every size without asking the device.
   virtual std::size_t payload_bytes(std::size_t count) const = 0;
 
-  /// Arrays of the state: 0, or 1 with "+ef", or 2 with "+momentum".
+  /// Arrays of the state: 0, or 1 with "+ef", or 2 with "+momentum" or "+ef21".
   std::size_t state_arrays() const noexcept { return arrays_; }
   /// State for a gradient of `count` elements, cleared in `stream`. For methods without arrays it
   /// holds hints only and may be left out.
   std::unique_ptr<DeviceCompressorState> make_state(std::size_t count, StreamView stream) const;
+  /// The device memory that this takes.
+  std::size_t state_bytes(std::size_t count) const {
+    return DeviceCompressorState::bytes_for(arrays_, count, state_form());
+  }
 
   /// Device memory that the calls below need for `count` elements; 256-byte aligned, contents
   /// undefined, not shared by calls that may run at the same time. May be 0.
@@ -139,6 +143,8 @@ class DeviceCompressor {
     std::size_t count;
     bool add;  ///< to the values that are there
     std::uint32_t* fault;
+    bool is_own = false;        ///< encode() has just written it, so it needs no check
+    float* velocity = nullptr;  ///< sparse methods set it to 0 where they have an element
   };
 
   DeviceCompressor(std::string spec, std::size_t arrays, float momentum)
@@ -146,14 +152,17 @@ class DeviceCompressor {
 
   /// Error Unsupported if the payload of `count` elements is beyond the format's limit.
   void check_count(std::size_t count) const;
-  /// True for methods whose states have masks: they always work on whole gradients.
-  virtual bool masks_sent() const { return false; }
+  /// Methods whose states have masks always work on whole gradients.
+  virtual DeviceCompressorState::Form state_form() const { return DeviceCompressorState::kPlain; }
   virtual void encode(StreamView stream, const Input& input, const SliceContext& context,
                       std::byte* payload, std::byte* workspace) const = 0;
   virtual void decode(StreamView stream, const Output& output, const SliceContext& context,
                       std::byte* workspace) const = 0;
 
  private:
+  friend class DeviceFeedback;
+  friend class TunedCoder;
+
   void check_workspace(std::size_t count, std::span<std::byte> workspace) const;
 
   std::string spec_;

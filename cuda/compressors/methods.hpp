@@ -16,13 +16,13 @@ namespace tersum::gpu {
 struct MethodParameters {
   std::string spec;
   std::uint16_t wire_id = 0;
-  bool has_kernels = false;    // of its own, in this folder
+  bool has_kernels = false;    // of its own, in this folder, which do its feedback too
   compressors::KeepRule keep;  // sparse methods
   bool unbiased = false;       // randomk
   int bits = 0;                // qint, lean
   std::size_t block = 0;       // quantisers
   bool stochastic = false;     // qint
-  std::size_t arrays = 0;      // 1: +ef, 2: +momentum
+  std::size_t arrays = 0;      // 1: +ef, 2: +momentum or +ef21
   float momentum = 0;
 };
 
@@ -35,5 +35,9 @@ std::unique_ptr<DeviceCompressor> make_device_lean(const MethodParameters& param
 std::unique_ptr<DeviceCompressor> make_device_sign(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_topk(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_randomk(const MethodParameters& parameters);
+
+/// `base`, which keeps no arrays, with feedback.
+std::unique_ptr<DeviceCompressor> with_device_feedback(std::unique_ptr<DeviceCompressor> base,
+                                                       const twins::Feedback& feedback);
 
 }  // namespace tersum::gpu

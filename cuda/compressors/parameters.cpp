@@ -2,15 +2,41 @@
 #include "cuda/compressors/methods.hpp"
 
 namespace tersum::gpu {
+
+/// Tuned kernels as the quantiser inside "+hadamard". All their bodies are valid.
+class TunedCoder final : public twins::Coder {
+ public:
+  TunedCoder(std::unique_ptr<DeviceCompressor> kernels, const CompressorTraits& traits, int bits)
+      : Coder(traits.wire_id, static_cast<unsigned>(bits), traits.wire_version),
+        kernels_(std::move(kernels)) {}
+
+  std::size_t body_bytes(std::size_t count) const override {
+    return kernels_->payload_bytes(count) - sizeof(PayloadHeader);
+  }
+  void encode_body(const twins::Call& call, const float* input, std::uint8_t* body) const override {
+    kernels_->compress(call.stream, input, call.count, call.context, nullptr,
+                       reinterpret_cast<std::byte*>(body) - sizeof(PayloadHeader), {});
+  }
+  void check_body(const twins::Call&, const std::uint8_t*, std::uint32_t*) const override {}
+  void decode_body(const twins::Call& call, const std::uint8_t* body,
+                   const twins::Target& target) const override {
+    kernels_->decode(call.stream,
+                     {reinterpret_cast<const std::byte*>(body) - sizeof(PayloadHeader),
+                      target.values, call.count, false, const_cast<std::uint32_t*>(target.fault)},
+                     call.context, nullptr);
+  }
+
+ private:
+  std::unique_ptr<DeviceCompressor> kernels_;
+};
+
 namespace {
 
 /// A method of cuda/twins.
 class DeviceTwin final : public DeviceCompressor {
  public:
-  DeviceTwin(std::string spec, std::unique_ptr<twins::Coder> coder, const twins::Feedback& feedback)
-      : DeviceCompressor(std::move(spec), feedback.arrays, feedback.momentum),
-        coder_(std::move(coder)),
-        feedback_(feedback) {}
+  DeviceTwin(std::string spec, std::unique_ptr<twins::Coder> coder)
+      : DeviceCompressor(std::move(spec), 0, 0), coder_(std::move(coder)) {}
 
   std::size_t payload_bytes(std::size_t count) const override {
     return coder_->payload_bytes(count);
@@ -22,20 +48,66 @@ class DeviceTwin final : public DeviceCompressor {
  private:
   void encode(StreamView stream, const Input& in, const SliceContext& context, std::byte* payload,
               std::byte* workspace) const override {
-    coder_->encode({stream, in.count, context, workspace}, in.gradient, feedback_,
-                   {in.residual, in.residual_next, in.velocity, in.velocity_next}, payload);
+    coder_->encode({stream, in.count, context, workspace}, in.gradient, payload);
   }
   void decode(StreamView stream, const Output& out, const SliceContext& context,
               std::byte* workspace) const override {
     const twins::Call call{stream, out.count, context, workspace};
-    coder_->check(call, out.payload, out.fault);
-    coder_->decode(call, out.payload,
-                   {out.values, out.add ? twins::Target::kAdd : twins::Target::kSet, out.fault});
+    if (!out.is_own) coder_->check(call, out.payload, out.fault);
+    const auto mode = out.add ? twins::Target::kAdd : twins::Target::kSet;
+    coder_->decode(call, out.payload, {out.values, mode, out.fault, out.velocity});
   }
 
   std::unique_ptr<twins::Coder> coder_;
-  twins::Feedback feedback_;
 };
+
+/// Null if the method has none.
+std::unique_ptr<DeviceCompressor> make_tuned(const MethodParameters& parameters) {
+  namespace wire_id = compressors::wire_id;
+  switch (parameters.wire_id) {
+    case wire_id::kNone:
+      return make_device_cast(parameters, DType::Float32);
+    case wire_id::kFloat16:
+      return make_device_cast(parameters, DType::Float16);
+    case wire_id::kBFloat16:
+      return make_device_cast(parameters, DType::BFloat16);
+    case wire_id::kTopK:
+      return make_device_topk(parameters);
+    case wire_id::kRandomK:
+      return make_device_randomk(parameters);
+    case wire_id::kQInt:
+      return make_device_qint(parameters);
+    case wire_id::kSign:
+      return make_device_sign(parameters);
+    case wire_id::kLean:
+      return make_device_lean(parameters);
+    default:
+      return nullptr;
+  }
+}
+
+/// The twin of a rotation around a quantiser that has tuned kernels only; else null.
+std::unique_ptr<twins::Coder> rotate_tuned(const twins::Recipe& recipe) {
+  if (!recipe.rotation) return nullptr;
+  const std::string bits = recipe.values.contains("bits") ? ":bits=" + recipe.values.at("bits") : "";
+  const auto inner = make_compressor(recipe.method + bits);
+  const MethodParameters parameters = *read_parameters(*inner);
+  auto kernels = make_tuned(parameters);
+  if (!kernels) return nullptr;
+  return twins::Coder::rotated(
+      std::make_unique<TunedCoder>(std::move(kernels), inner->traits(), parameters.bits),
+      *recipe.rotation);
+}
+
+/// The method of `parameters` without its feedback, or null.
+std::unique_ptr<DeviceCompressor> make_plain(MethodParameters parameters,
+                                             const twins::Recipe& recipe) {
+  parameters.arrays = 0;
+  if (auto tuned = make_tuned(parameters)) return tuned;
+  auto coder = twins::Coder::make(recipe);
+  if (!coder) coder = rotate_tuned(recipe);
+  return coder ? std::make_unique<DeviceTwin>(parameters.spec, std::move(coder)) : nullptr;
+}
 
 }  // namespace
 
@@ -48,7 +120,7 @@ std::optional<MethodParameters> read_parameters(const Compressor& compressor) {
   return MethodParameters{
       .spec = compressor.spec(),
       .wire_id = traits.wire_id,
-      .has_kernels = traits.wire_id <= compressors::wire_id::kSign && recipe->feedback.sent == 1,
+      .has_kernels = traits.wire_id <= compressors::wire_id::kSign && recipe->feedback.is_plain(),
       .keep = keep,
       .unbiased = recipe->is("scale", "unbiased"),
       .bits = static_cast<int>(recipe->count("bits")),
@@ -59,35 +131,13 @@ std::optional<MethodParameters> read_parameters(const Compressor& compressor) {
 }
 
 std::unique_ptr<DeviceCompressor> DeviceCompressor::make(const Compressor& compressor) {
-  namespace wire_id = compressors::wire_id;
   const auto parameters = read_parameters(compressor);
   if (!parameters) return nullptr;
-  if (parameters->wire_id == wire_id::kLean)
-    return parameters->arrays == 0 ? make_device_lean(*parameters) : nullptr;
-  if (!parameters->has_kernels) {
-    const twins::Recipe recipe = *twins::Recipe::of(compressor);
-    auto coder = twins::Coder::make(recipe);
-    return coder ? std::make_unique<DeviceTwin>(parameters->spec, std::move(coder), recipe.feedback)
-                 : nullptr;
-  }
-  switch (parameters->wire_id) {
-    case wire_id::kNone:
-      return make_device_cast(*parameters, DType::Float32);
-    case wire_id::kFloat16:
-      return make_device_cast(*parameters, DType::Float16);
-    case wire_id::kBFloat16:
-      return make_device_cast(*parameters, DType::BFloat16);
-    case wire_id::kTopK:
-      return make_device_topk(*parameters);
-    case wire_id::kRandomK:
-      return make_device_randomk(*parameters);
-    case wire_id::kQInt:
-      return make_device_qint(*parameters);
-    case wire_id::kSign:
-      return make_device_sign(*parameters);
-    default:
-      return nullptr;
-  }
+  if (parameters->has_kernels) return make_tuned(*parameters);
+  const twins::Recipe recipe = *twins::Recipe::of(compressor);
+  auto plain = make_plain(*parameters, recipe);
+  if (!plain || recipe.feedback.arrays == 0) return plain;
+  return with_device_feedback(std::move(plain), recipe.feedback);
 }
 
 }  // namespace tersum::gpu

@@ -50,7 +50,7 @@ template <bool kAdd>
 __global__ __launch_bounds__(kThreads) void receive_values(const std::byte* payload,
                                                            PayloadHeader header, IndexSet indices,
                                                            std::size_t kept, float* out,
-                                                           std::uint32_t* fault) {
+                                                           float* velocity, std::uint32_t* fault) {
   if (*fault != 0) return;
   if (!same_header(payload, header)) {
     report_fault(fault, DecodeStatus::kHeader);
@@ -61,6 +61,7 @@ __global__ __launch_bounds__(kThreads) void receive_values(const std::byte* payl
   const std::size_t i = indices.at(j);
   const auto* values = reinterpret_cast<const float*>(payload + compressors::kHeaderBytes);
   out[i] = applied<kAdd>(kAdd ? out[i] : 0.0f, values[j]);
+  if (velocity != nullptr) velocity[i] = 0.0f;
 }
 
 class DeviceRandomK final : public DeviceCompressor {
@@ -111,7 +112,7 @@ class DeviceRandomK final : public DeviceCompressor {
     const auto kernel = output.add ? receive_values<true> : receive_values<false>;
     kernel<<<blocks_for(kept, kThreads), kThreads, 0, stream.get()>>>(
         output.payload, header(output.count), IndexSet(context, output.count), kept, output.values,
-        output.fault);
+        output.velocity, output.fault);
     check_launch("randomk receive_values");
   }
 

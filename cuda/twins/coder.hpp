@@ -40,6 +40,8 @@ class Coder {
   virtual ~Coder() = default;
   /// Null if the method has no such twin.
   static std::unique_ptr<Coder> make(const Recipe& recipe);
+  /// `base`, a quantiser that needs no workspace, with "+hadamard".
+  static std::unique_ptr<Coder> rotated(std::unique_ptr<Coder> base, const std::string& scale);
 
   std::size_t payload_bytes(std::size_t count) const {
     return sizeof(PayloadHeader) + body_bytes(count);
@@ -47,9 +49,6 @@ class Coder {
   virtual std::size_t workspace_bytes(std::size_t /*count*/) const { return 0; }
 
   void encode(const Call& call, const float* input, std::byte* payload) const;
-  /// The same with feedback, whose next arrays it writes.
-  void encode(const Call& call, const float* gradient, const Feedback& feedback,
-              const Arrays& arrays, std::byte* payload) const;
   /// Sets `fault` if the CPU would refuse the payload.
   void check(const Call& call, const std::byte* payload, std::uint32_t* fault) const;
   void decode(const Call& call, const std::byte* payload, const Target& target) const;
@@ -63,16 +62,16 @@ class Coder {
                            const Target& target) const = 0;
 
  protected:
-  Coder(std::uint16_t wire_id, unsigned flags)
-      : wire_id_(wire_id), flags_(static_cast<std::uint8_t>(flags)) {}
+  Coder(std::uint16_t wire_id, unsigned flags, std::uint8_t version = 1)
+      : wire_id_(wire_id), flags_(static_cast<std::uint8_t>(flags)), version_(version) {}
 
  private:
   PayloadHeader header(std::size_t count) const {
-    return {wire_id_, 1, flags_, static_cast<std::uint32_t>(body_bytes(count)), count};
+    return {wire_id_, version_, flags_, static_cast<std::uint32_t>(body_bytes(count)), count};
   }
 
   std::uint16_t wire_id_;
-  std::uint8_t flags_;
+  std::uint8_t flags_, version_;
 };
 
 }  // namespace tersum::gpu::twins

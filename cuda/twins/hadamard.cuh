@@ -23,7 +23,7 @@ class Rotated final : public Coder {
     return base_->payload_bytes(count) + (scaled_ ? groups_of(count, kBlock) * sizeof(float) : 0);
   }
   std::size_t workspace_bytes(std::size_t count) const override {
-    return (scaled_ ? 2 : 1) * count * sizeof(float);
+    return (scaled_ ? 2 * count + 1 : count) * sizeof(float);
   }
 
   TERSUM_PASS static void transform_pieces(Warp warp, float* x, std::size_t count) {
@@ -49,7 +49,9 @@ class Rotated final : public Coder {
     base_->encode(call, rotated, inner);
     if (!scaled_) return;
     float* const decoded = rotated + count;
-    base_->decode(call, inner, {decoded, Target::kSet});
+    fill(call.stream, decoded + count, 1, 0);  // Tuned kernels always look for a fault.
+    base_->decode(call, inner,
+                  {decoded, Target::kSet, reinterpret_cast<std::uint32_t*>(decoded + count)});
     Byte* const factors = body + base_->payload_bytes(count);
     const bool nearest = nearest_;
     for_each(call.stream, groups_of(count, kBlock), [=] TERSUM_PASS(std::size_t b) {

@@ -26,7 +26,6 @@ std::optional<Recipe> Recipe::of(const Compressor& compressor) {
   const bool knows_layout = traits.wire_version == 1 || traits.wire_id == compressors::wire_id::kLean;
   if (traits.wire_id >= compressors::wire_id::kFirstOutOfTree || !knows_layout) return std::nullopt;
   const compressors::ParsedSpec spec = compressors::parse_spec(compressor.spec());
-  if (spec.quantiser) return std::nullopt;
   Recipe recipe{spec.method, spec.values, {}, {}};
   Feedback& feedback = recipe.feedback;
   if (recipe.method == "ecq")
@@ -34,16 +33,21 @@ std::optional<Recipe> Recipe::of(const Compressor& compressor) {
                 static_cast<float>(recipe.number("beta"))};
   for (const auto& [name, value] : spec.decorators) {
     const auto number = static_cast<float>(number_in(value.value_or("")));
-    if (name == "hadamard" && traits.fixed_size) {
+    if (name == "hadamard") {
       recipe.rotation = value.value_or("none");
-    } else if (name == "ef" && !value) {
+    } else if (name == "ef") {
       feedback.arrays = 1;
+      if (value) feedback.kind = Feedback::kSmall;
+      feedback.drops = recipe.method == "topk" && !spec.quantiser;
+    } else if (name == "ef21") {
+      feedback.arrays = 2;
+      feedback.kind = Feedback::kChanges;
     } else if (name == "decay") {
       feedback.sent = feedback.kept = number;
     } else if (name == "momentum") {
       feedback.arrays = 2;
       feedback.momentum = number;
-    } else {
+    } else if (name != "warmup" && name != "lossless") {  // The exchange does these two.
       return std::nullopt;
     }
   }

@@ -14,6 +14,21 @@ namespace tersum::gpu::twins {
 struct Feedback {
   std::size_t arrays = 0;  ///< 0: no feedback, 1: a residual, 2: and a velocity
   float sent = 1, kept = 1, momentum = 0;
+  enum Kind {
+    kFull,
+    kSmall,    ///< "+ef=int8": the residual is an array of SmallBlock
+    kChanges,  ///< "+ef21": the two arrays are what has been sent, and the last result
+  } kind = kFull;
+  /// A small residual is rounded with the elements that arrive, which are dropped afterwards. The
+  /// CPU's topk does that, since it passes over memory once.
+  bool drops = false;
+
+  /// True if tuned kernels can do it themselves.
+  bool is_plain() const { return kind == kFull && sent == 1 && kept == 1; }
+  /// Scratch memory for `count` elements; a multiple of 256.
+  std::size_t room_bytes(std::size_t count) const {
+    return kind == kSmall ? (count * sizeof(float) + 255) / 256 * 256 : 0;
+  }
 };
 
 /// The arrays of a state, from a call's first element on; null where there are none.
@@ -34,7 +49,7 @@ struct Recipe {
   std::size_t count(const std::string& key) const { return static_cast<std::size_t>(number(key)); }
   bool is(const std::string& key, const std::string& value) const;
 
-  std::string method;
+  std::string method;  ///< of a chain, the first one
   std::map<std::string, std::string> values;
   std::optional<std::string> rotation;  ///< the scale of "+hadamard"
   Feedback feedback;

@@ -12,6 +12,7 @@
 #include "compressors/rounds/thc.hpp"
 #include "compressors/wire/partition.hpp"
 #include "cuda/twins/demo.hpp"
+#include "cuda/twins/feedback.hpp"
 #include "cuda/twins/passes.cuh"
 #include "cuda/twins/room.hpp"
 #include "cuda/twins/round_passes.hpp"
@@ -355,9 +356,10 @@ class IntSgd final : public RoundsTwin {
   }
 };
 
+/// With `alternates` it is acpsgd.
 class PowerSgd final : public RoundsTwin {
  public:
-  explicit PowerSgd(std::size_t rank) : rank_(rank) {}
+  PowerSgd(std::size_t rank, bool alternates) : rank_(rank), alternates_(alternates) {}
 
   std::unique_ptr<CompressorState> make_host_state(Shape shape) const override {
     const compressors::MatrixShape matrix(shape, rank_);
@@ -379,18 +381,28 @@ class PowerSgd final : public RoundsTwin {
     auto& state = dynamic_cast<StepBuffers&>(*part.state);
     const Mirror<float> left(part, rank_ * shape.rows), right(part, rank_ * shape.columns);
     const Factors factors{shape.rows, shape.columns, rank_, left.device, right.device};
+    const bool sends_left = !alternates_ || part.context.step % 2 == 0;
+    std::copy_n(state.current(0, 0), left.host.size(), left.host.data());
     std::copy_n(state.current(0, left.host.size()), right.host.size(), right.host.data());
-    compressors::fill_empty_columns(right.host.data(), shape.columns, rank_, part.context);
-    right.send();
-    multiply_right(part.stream, part.input.data(), factors);
-    left.fetch();
-    co_yield Reduce(left.host);
-    compressors::orthonormalise(left.host.data(), shape.rows, rank_);
+    if (sends_left) {
+      compressors::fill_empty_columns(right.host.data(), shape.columns, rank_, part.context);
+      if (alternates_) compressors::orthonormalise(right.host.data(), shape.columns, rank_);
+      right.send();
+      multiply_right(part.stream, part.input.data(), factors);
+      left.fetch();
+      co_yield Reduce(left.host);
+    } else {
+      compressors::fill_empty_columns(left.host.data(), shape.rows, rank_, part.context);
+    }
+    const bool sends_right = !alternates_ || !sends_left;
+    if (sends_right) compressors::orthonormalise(left.host.data(), shape.rows, rank_);
     left.send();
-    multiply_left(part.stream, part.input.data(), factors);
-    right.fetch();
-    co_yield Reduce(right.host);
-    right.send();
+    if (sends_right) {
+      multiply_left(part.stream, part.input.data(), factors);
+      right.fetch();
+      co_yield Reduce(right.host);
+      right.send();
+    }
     multiply_factors(part.stream, factors, part.sum.data(), part.rest.data(), part.ranks);
     std::ranges::copy(left.host, state.next(0, 0));
     std::ranges::copy(right.host, state.next(0, left.host.size()));
@@ -399,6 +411,7 @@ class PowerSgd final : public RoundsTwin {
 
  private:
   std::size_t rank_;
+  bool alternates_;
 };
 
 class WithFeedback final : public RoundsTwin {
@@ -410,15 +423,20 @@ class WithFeedback final : public RoundsTwin {
   std::unique_ptr<CompressorState> make_host_state(Shape shape) const override {
     return base_->make_host_state(shape);
   }
-  RoomSize room(Shape shape, int ranks) const override { return base_->room(shape, ranks); }
+  bool has_small_residual() const override { return feedback_.kind == Feedback::kSmall; }
+  RoomSize room(Shape shape, int ranks) const override {
+    const RoomSize own = base_->room(shape, ranks);
+    return {own.device + feedback_.room_bytes(element_count(shape)), own.host};
+  }
 
   Rounds exchange(Part part) const override {
     const std::size_t count = part.input.size();
-    add_residual(part.stream, part.input.data(), count, feedback_.sent, feedback_.momentum,
-                 part.arrays);
-    part.input = part.rest = {part.arrays.residual_next, count};
+    std::byte* const room = take<std::byte>(part.device_room, feedback_.room_bytes(count));
+    const Carry carry{part.stream, part.input.data(), count, part.context,
+                      feedback_,   part.arrays,       room};
+    part.input = part.rest = {to_send(carry), count};
     for (Rounds rounds = base_->exchange(part); rounds.next();) co_yield rounds.round();
-    zero_nonfinite(part.stream, part.rest.data(), count);
+    carry_rest(carry);
   }
 
  private:
@@ -427,7 +445,8 @@ class WithFeedback final : public RoundsTwin {
 };
 
 std::unique_ptr<RoundsTwin> make_method(const Recipe& recipe) {
-  if (recipe.method == "powersgd") return std::make_unique<PowerSgd>(recipe.count("rank"));
+  if (recipe.method == "powersgd" || recipe.method == "acpsgd")
+    return std::make_unique<PowerSgd>(recipe.count("rank"), recipe.method == "acpsgd");
   if (recipe.method == "terngrad") return std::make_unique<TernGrad>(recipe.number("clip"));
   if (recipe.method == "signsgd") return std::make_unique<SignSgd>(recipe.number("momentum"));
   if (recipe.method == "thc") return std::make_unique<Thc>();

@@ -31,6 +31,8 @@ class RoundsTwin {
 
   /// Arrays of a gradient's size that it keeps on the device.
   virtual std::size_t arrays() const { return 0; }
+  /// True if that is the residual of "+ef=int8".
+  virtual bool has_small_residual() const { return false; }
   /// What else it remembers, or null. The CPU's state saves that after the arrays.
   virtual std::unique_ptr<CompressorState> make_host_state(
       std::span<const std::size_t> /*shape*/) const {

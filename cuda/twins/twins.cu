@@ -1,27 +1,12 @@
 // All passes of twins, as one module for load_kernels(); and those that every twin needs.
 #include "cuda/twins/chunked_topk.cuh"
 #include "cuda/twins/demo.cuh"
+#include "cuda/twins/feedback.cuh"
 #include "cuda/twins/hadamard.cuh"
 #include "cuda/twins/quantisers.cuh"
 #include "cuda/twins/round_passes.cuh"
 
 namespace tersum::gpu::twins {
-
-void add_residual(tersum::Stream stream, const float* gradient, std::size_t count, float factor,
-                  float momentum, const Arrays& arrays) {
-  for_each(stream, count, [=] TERSUM_PASS(std::size_t i) {
-    const float given = gradient[i];
-    float sum = given;
-    if (arrays.velocity != nullptr) {
-      sum += momentum * arrays.velocity[i];
-      arrays.velocity_next[i] = finite_or_zero(sum);
-    }
-    sum += factor * arrays.residual[i];
-    // A GPU's sum forgets the sign of a NaN, and some methods send it.
-    arrays.residual_next[i] =
-        magnitude_of(given) > kInfinity ? float_of(bits_of(given) | kNan) : sum;
-  });
-}
 
 void zero_nonfinite(tersum::Stream stream, float* values, std::size_t count) {
   for_each(stream, count, [=] TERSUM_PASS(std::size_t i) {
@@ -63,7 +48,11 @@ std::unique_ptr<Coder> Coder::make(const Recipe& recipe) {
     return std::make_unique<ChunkedTopK>(recipe.count("chunk"), recipe.count("k"));
   auto coder = make_quantiser(recipe);
   if (!coder || !recipe.rotation) return coder;
-  return std::make_unique<Rotated>(std::move(coder), *recipe.rotation);
+  return rotated(std::move(coder), *recipe.rotation);
+}
+
+std::unique_ptr<Coder> Coder::rotated(std::unique_ptr<Coder> base, const std::string& scale) {
+  return std::make_unique<Rotated>(std::move(base), scale);
 }
 
 void Coder::encode(const Call& call, const float* input, std::byte* payload) const {
@@ -71,16 +60,6 @@ void Coder::encode(const Call& call, const float* input, std::byte* payload) con
   for_each(call.stream, 1,
            [=] TERSUM_PASS(std::size_t) { *reinterpret_cast<PayloadHeader*>(payload) = head; });
   encode_body(call, input, reinterpret_cast<Byte*>(payload) + kHeaderBytes);
-}
-
-void Coder::encode(const Call& call, const float* gradient, const Feedback& feedback,
-                   const Arrays& arrays, std::byte* payload) const {
-  if (feedback.arrays == 0) return encode(call, gradient, payload);
-  add_residual(call.stream, gradient, call.count, feedback.sent, feedback.momentum, arrays);
-  encode(call, arrays.residual_next, payload);
-  if (feedback.kept != feedback.sent)
-    add_residual(call.stream, gradient, call.count, feedback.kept, feedback.momentum, arrays);
-  decode(call, payload, {arrays.residual_next, Target::kTakeOff, nullptr, arrays.velocity_next});
 }
 
 void Coder::check(const Call& call, const std::byte* payload, std::uint32_t* fault) const {

@@ -116,6 +116,6 @@ int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* da
     const auto* const first = static_cast<const std::byte*>(data);
     if (bytes > 0) required(first, "data");
     const tersum::checkpoint::Saved saved({first, bytes});
-    result = saved.header.plan_hash == state_of(exchange)->plan().state_hash ? 1 : 0;
+    result = state_of(exchange)->plan().is_state_hash(saved.header.plan_hash) ? 1 : 0;
   });
 }

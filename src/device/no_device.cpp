@@ -63,6 +63,10 @@ bool has_device_form(const Compressor&) {
   return false;
 }
 
+std::size_t device_form_bytes(const Compressor&, std::size_t) {
+  refuse_device_memory();
+}
+
 std::unique_ptr<DeviceGradients> open_device_gradients(Session&, std::shared_ptr<Group>) {
   refuse_device_memory();
 }

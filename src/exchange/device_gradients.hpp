@@ -110,6 +110,9 @@ class DeviceGradients {
 /// host (SliceJob::on_host).
 bool has_device_form(const Compressor& compressor);
 
+/// The device memory that such a form remembers things in, for a gradient of `count` elements.
+std::size_t device_form_bytes(const Compressor& compressor, std::size_t count);
+
 /// For the calling thread's current device. Error Unsupported in builds without CUDA, and without a
 /// GPU.
 std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,

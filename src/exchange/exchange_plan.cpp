@@ -21,9 +21,17 @@ namespace {
 
 constexpr std::size_t kMostElements = std::size_t{1} << 48;
 
-/// The settings with those for gradients that are all on GPUs in their places.
-Config sizes_for(const std::vector<PlannedGradient>& gradients, Config config, bool one_host) {
-  if (!std::ranges::all_of(gradients, &PlannedGradient::on_device)) return config;
+/// The settings with the sizes of slices, buckets and credit for the gradients of `plan`.
+/// `host_bytes` of them are in host memory, or `on_devices` all are on GPUs.
+Config sizes_for(const ExchangePlan& plan, Config config, std::uint64_t host_bytes, bool on_devices,
+                 bool one_host) {
+  // A holder needs room for its host's dense elements. Without residuals that is most of the memory.
+  const bool is_frugal = plan.hosts.is_nested() && !plan.has_state &&
+                         std::ranges::any_of(plan.gradients, [](const auto& one) {
+                           return one.method->traits().name != "none";
+                         });
+  config = with_slice_sizes(config, is_frugal ? host_bytes / 4 : host_bytes, plan.hosts.ranks());
+  if (!on_devices) return config;
   const runtime::SliceSizes sizes = runtime::device_slice_sizes(
       {config.device_slice_bytes, config.device_credit_bytes}, one_host);
   config.slice_bytes = sizes.slice_bytes;
@@ -142,6 +150,37 @@ std::string description_of(const ExchangePlan& plan,
   return text;
 }
 
+/// PlanInput::group of a gradient.
+std::string group_of(const PlannedGradient& gradient, bool on_device) {
+  return std::string(to_string(gradient.dtype)) + "|" + gradient.method->spec() +
+         (on_device ? "|cuda" : "") +
+         (gradient.owner ? "|to rank " + std::to_string(*gradient.owner) : "");
+}
+
+scheduler::PlanOptions cuts_of(const ExchangeOptions& options, const Config& sizes) {
+  return {options.bucket_bytes.value_or(sizes.bucket_bytes),
+          options.slice_bytes.value_or(sizes.slice_bytes), options.buckets};
+}
+
+std::uint64_t hash_of_runs(const ExchangePlan& plan, const std::vector<scheduler::PlanInput>& inputs,
+                           const scheduler::PlanOptions& cuts) {
+  const scheduler::Plan runs = scheduler::plan_runs(inputs, cuts);
+  return runtime::mix(runs.hash, compressors::key_hash(description_of(plan, inputs, runs)));
+}
+
+/// ExchangePlan::hash_without_hosts if all gradients were on GPUs, or all in host memory.
+std::uint64_t hash_if_moved(const ExchangePlan& plan, const ExchangeOptions& options,
+                            const Config& config, bool on_devices, bool one_host) {
+  std::vector<scheduler::PlanInput> inputs = plan.inputs;
+  std::uint64_t host_bytes = 0;
+  for (std::size_t g = 0; g < inputs.size(); ++g) {
+    inputs[g].group = group_of(plan.gradients[g], on_devices);
+    if (!on_devices) host_bytes += plan.gradients[g].bytes();
+  }
+  return hash_of_runs(plan, inputs,
+                      cuts_of(options, sizes_for(plan, config, host_bytes, on_devices, one_host)));
+}
+
 }  // namespace
 
 /// Whether a sum may be encoded once more. Casts promise exact sums of what they have rounded, and
@@ -199,6 +238,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
     gradient.cast = cast_for(gradient, hosts, is_dense);
     gradient.has_state = remembers(*gradient.method) || remembers(*gradient.reducer);
+    gradient.on_host = gradient.on_device() && !runtime::has_device_form(*gradient.method);
     has_state = has_state || gradient.has_state;
     has_owners = has_owners || gradient.owner.has_value();
     gradient.is_relayed =
@@ -206,10 +246,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     gradient.name_hash = compressors::key_hash(gradient.key);
     const CompressorTraits& traits = gradient.method->traits();
     inputs.push_back({gradient.key, gradient.count, element_bytes(gradient.dtype),
-                      gradient.position,
-                      std::string(to_string(gradient.dtype)) + "|" + gradient.method->spec() +
-                          (gradient.on_device() ? "|cuda" : "") +
-                          (gradient.owner ? "|to rank " + std::to_string(*gradient.owner) : ""),
+                      gradient.position, group_of(gradient, gradient.on_device()),
                       traits.name == "none" ? 1 : traits.block_count, gradient.owner.value_or(-1)});
     if (residuals_by_host && gradient.has_state && !gradient.owner && may_go_by_host(gradient))
       inputs.back().period = hosts.period();
@@ -219,24 +256,17 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
   }
   Config asked = config;
   asked.slice_bytes = options.slice_bytes.value_or(config.slice_bytes);
-  // A holder needs room for its host's dense elements. Without residuals that is most of the memory.
-  const bool is_frugal =
-      hosts.is_nested() && !has_state && std::ranges::any_of(gradients, [](const auto& one) {
-        return one.method->traits().name != "none";
-      });
-  const std::size_t sized_for = is_frugal ? taken / 4 : taken;
-  const Config sizes =
-      sizes_for(gradients, with_slice_sizes(asked, sized_for, static_cast<int>(ranks)),
-                                 session.share_a_host(*communicator.group) && !sums_on_gpus);
-  cuts = {options.bucket_bytes.value_or(sizes.bucket_bytes),
-          options.slice_bytes.value_or(sizes.slice_bytes), options.buckets};
+  const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
+  const bool one_host = session.share_a_host(*communicator.group) && !sums_on_gpus;
+  const Config sizes = sizes_for(*this, asked, taken, on_devices, one_host);
+  cuts = cuts_of(options, sizes);
+  if (has_state) hash_in_other_memory = hash_if_moved(*this, options, asked, !on_devices, one_host);
   runs = scheduler::plan_runs(inputs, cuts);
   scheduler::Plan plan = scheduler::join_runs(inputs, runs, cuts);
   schedule.policy = scheduler::parse_policy(options.policy.value_or(config.policy));
   schedule.credit_bytes = options.credit_bytes.value_or(sizes.credit_bytes);
   scheduler::Scheduler{schedule};  // refuses what is wrong with it
   const std::size_t usual = options.slice_bytes.value_or(sizes.slice_bytes);
-  const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
   const bool has_credit =
       options.credit_bytes || (on_devices ? config.device_credit_bytes : config.credit_bytes) != 0;
   // In a fifo nothing overtakes, and no slice of a sharded model is more urgent than another.
@@ -283,7 +313,7 @@ bool ExchangePlan::is_summed_for_owner(const PlannedGradient& gradient) const {
 
 bool ExchangePlan::is_summed_by_gpus(const PlannedGradient& gradient) const {
   return may_go_by_host(gradient) && hosts.is_nested() && hosts.is_even() && !gradient.owner &&
-         gradient.on_device() && runtime::has_device_form(*gradient.method);
+         gradient.is_compressed_on_device();
 }
 
 void ExchangePlan::choose_paths(bool gpus_add_up) {
@@ -291,8 +321,7 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
     if (!may_go_by_host(gradient)) continue;
     // A dense all-reduce in host memory adds up by host anyway.
     gradient.dense_by_host = gradient.owner ? is_summed_for_owner(gradient)
-                                            : gpus_add_up && gradient.on_device() &&
-                                                  runtime::has_device_form(*gradient.method);
+                                            : gpus_add_up && gradient.is_compressed_on_device();
     if (gradient.method->traits().name == "none")
       gradient.by_host = gradient.dense_by_host;
     else
@@ -308,9 +337,7 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
 std::uint64_t ExchangePlan::hash_with_keys(const std::vector<std::string>& keys) const {
   std::vector<scheduler::PlanInput> named = inputs;
   for (std::size_t g = 0; g < named.size(); ++g) named[g].key = keys[g];
-  const scheduler::Plan cut = scheduler::plan_runs(named, cuts);
-  const std::uint64_t own =
-      runtime::mix(cut.hash, compressors::key_hash(description_of(*this, named, cut)));
+  const std::uint64_t own = hash_of_runs(*this, named, cuts);
   return hosts_keep_state ? runtime::mix(own, hosts.digest()) : own;
 }
 
@@ -329,6 +356,17 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
 
 // ---- memory ----
 
+std::size_t ExchangePlan::residual_bytes_on_device() const {
+  std::size_t bytes = 0;
+  for (const PlannedGradient& gradient : gradients) {
+    if (!gradient.is_compressed_on_device() || !gradient.has_state) continue;
+    bytes += runtime::device_form_bytes(*gradient.method, gradient.count);
+    if (gradient.method->traits().aggregation == Aggregation::Recompress && !gradient.owner)
+      bytes += runtime::device_form_bytes(*gradient.reducer, gradient.count);
+  }
+  return bytes;
+}
+
 static std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
                                                       const PlannedGradient& gradient) {
   if (const auto* method = dynamic_cast<const RoundsCompressor*>(&compressor))
@@ -343,14 +381,16 @@ static void release_zeros(CompressorState* state) {
 }
 
 static std::unique_ptr<CompressorState> state_on_device(runtime::DeviceGradients& device,
+                                                        const ExchangePlan& plan,
                                                         const Compressor& compressor,
                                                         const PlannedGradient& gradient) try {
   return device.make_state(compressor, gradient.shape);
 } catch (const Error& error) {
   if (error.code() != Code::OutOfMemory || !gradient.has_state) throw;
   gradient.refuse(": the GPU has no room for the residuals of " + compressor.spec() +
-                      ", which take 8 bytes or more for each trained element of the whole model. Use "
-                      "preset:lean, which keeps none (" +
+                      ". Those of all gradients take " +
+                      std::to_string(plan.residual_bytes_on_device()) +
+                      " bytes. Use preset:lean, which keeps none (" +
                       error.status().message() + ")",
                   Code::OutOfMemory);
 }
@@ -365,10 +405,9 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
   }
   for (const PlannedGradient& gradient : plan_->gradients) {
     Place& place = places_.emplace_back();
-    place.on_host = gradient.on_device() && !runtime::has_device_form(*gradient.method);
     const auto make_state = [&](const Compressor& compressor) {
-      auto state = gradient.on_device() && !place.on_host
-                       ? state_on_device(*device_, compressor, gradient)
+      auto state = gradient.is_compressed_on_device()
+                       ? state_on_device(*device_, *plan_, compressor, gradient)
                        : state_on_host(compressor, gradient);
       return state ? states_.emplace_back(std::move(state)).get() : nullptr;
     };
@@ -377,7 +416,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (gradient.on_device() && gradient.owner)  // its dense elements travel as payloads, too
       device_->make_state(traits.name == "none" ? *gradient.method : *plan_->none, {});
     if (gradient.on_device() && gradient.cast) device_->make_state(*gradient.cast, {});
-    if (gradient.on_device() && gradient.is_relayed && !place.on_host)
+    if (gradient.is_compressed_on_device() && gradient.is_relayed)
       device_->make_state(*gradient.reducer, {});  // for its kernels: it has no state
     if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
       place.reducer_state = make_state(*gradient.reducer);
@@ -419,7 +458,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   if (first.cast) job->compressor = job->reducer = first.cast;
   job->owner = first.owner.value_or(runtime::SliceJob::kAll);
   job->is_relayed = first.is_relayed;
-  job->on_host = places_[planned.gradients.front()].on_host;
+  job->on_host = first.on_host;
   const CompressorTraits& traits = job->compressor->traits();
   job->dense = (traits.name == "none" && !first.owner) || job->on_host ||
                (job->has_rounds() && !first.on_device());

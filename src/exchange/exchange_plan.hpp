@@ -25,6 +25,7 @@ namespace tersum {
 
 struct PlannedGradient : Gradient {
   bool on_device() const noexcept { return memory == MemoryType::Cuda; }
+  bool is_compressed_on_device() const noexcept { return on_device() && !on_host; }
   std::size_t bytes() const noexcept { return count * element_bytes(dtype); }
   /// "3x4x5"
   std::string shape_text() const {
@@ -46,6 +47,7 @@ struct PlannedGradient : Gradient {
   std::uint64_t name_hash = 0;
   std::vector<std::uint32_t> slices;
   bool has_state = false;  ///< its compressor remembers something between steps
+  bool on_host = false;    ///< it is on a GPU, but the CPU compresses it
   bool by_host = false;    ///< the ranks of each host add it up first: ExchangePlan::choose_paths()
   bool dense_by_host = false;  ///< the same of its steps without compression
   bool is_relayed = false;     ///< other hosts add it up for its owner: SliceJob::is_relayed
@@ -83,6 +85,13 @@ struct ExchangePlan {
   /// HostLayout::cut() does, too. In checkpoints/placement.cpp.
   void place_residuals(runtime::SliceJob& job) const;
 
+  /// Bytes of a GPU that the compressors keep from step to step.
+  std::size_t residual_bytes_on_device() const;
+
+  /// True for a checkpoint of this plan, or of the same with its gradients in the other kind of memory.
+  bool is_state_hash(std::uint64_t saved) const {
+    return saved == state_hash || (!hosts_keep_state && saved == hash_in_other_memory);
+  }
   /// What `state_hash` would be if the gradients had these keys.
   std::uint64_t hash_with_keys(const std::vector<std::string>& keys) const;
 
@@ -133,6 +142,8 @@ struct ExchangePlan {
   std::uint64_t hash = 0;
   std::uint64_t state_hash = 0;          ///< the same of `runs`; checkpoints hold it
   std::uint64_t hash_without_hosts = 0;  ///< what that is unless hosts keep state
+  /// What that is with the gradients on GPUs, or if they are there, in host memory. Only with state.
+  std::optional<std::uint64_t> hash_in_other_memory;
 };
 
 // These two are in notes.cpp.
@@ -179,7 +190,6 @@ class ExchangeMemory {
  private:
   struct Place {
     std::byte *result = nullptr, *backup = nullptr;
-    bool on_host = false;  ///< a gradient on a GPU, but its compressor has no GPU form
     CompressorState *state = nullptr, *reducer_state = nullptr;
   };
 

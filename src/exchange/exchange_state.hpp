@@ -90,6 +90,9 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   std::optional<std::uint64_t> steps_before_next() const;
 
  private:
+  static std::shared_ptr<ExchangeState> open_plan(const Communicator& communicator,
+                                                  const std::shared_ptr<ExchangePlan>& plan,
+                                                  bool ranks_keep_state);
   class GradientWork;
   class BucketWork;
   using Works = std::vector<std::shared_ptr<WorkState>>;

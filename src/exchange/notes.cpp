@@ -147,7 +147,9 @@ void log_notes(const ExchangePlan& plan,
     log.warn(name_of(*job) + note);
     break;
   }
-  const auto on_host = std::ranges::find_if(jobs, [](const auto& job) { return job->on_host; });
+  const auto on_host = std::ranges::find_if(jobs, [](const auto& job) {
+    return job->on_host && !runtime::has_device_form(*job->compressor);
+  });
   if (on_host != jobs.end()) {
     log.warn(name_of(**on_host) + (*on_host)->compressor->spec() +
              " has no GPU form, so gradients are copied to host memory and compressed there");

@@ -10,6 +10,7 @@
 #include <cstdio>
 #include <exception>
 #include <nlohmann/json.hpp>
+#include <set>
 #include <string>
 #include <thread>
 
@@ -18,6 +19,7 @@
 #include "cuda/core/device.hpp"
 #endif
 #include "compressors/spec.hpp"
+#include "compressors/wire/wire_ids.hpp"
 #include "src/base/algorithm.hpp"
 #include "src/base/config.hpp"
 #include "src/base/setting_kinds.hpp"
@@ -396,13 +398,20 @@ void print_markdown(const ordered_json& info) {
   }
   std::printf("<!-- presets:end -->\n\n<!-- compressors:begin -->\n");
   std::printf(
-      "| method | spec with defaults | needs | bias | exchange | random | what it does |\n");
-  std::printf("|---|---|---|---|---|---|---|\n");
+      "| method | spec with defaults | needs | bias | exchange | random | runs on | what it does |\n");
+  std::printf("|---|---|---|---|---|---|---|---|\n");
+  // The table is the same in builds without CUDA. tests/src/device/specs_test.cpp keeps it true.
+  const std::set<std::string> on_host = {"atomo", "gradiveq", "countsketch",
+    // selection
+    "adacomp", "cltk", "dgc", "dryden", "gaussiank", "gtopk", "oktopk", "randomblock", "sbc", "sidco", "sketchml", "threshold", "wangni"};
   for (const ordered_json& c : info["compressors"]) {
-    std::printf("| `%s` | %s | %s | %s | %s | %s | %s |\n", text_of(c["name"]).c_str(),
+    const bool is_on_host = on_host.contains(text_of(c["name"])) ||
+                            c["wire_id"].get<int>() >= tersum::compressors::wire_id::kFirstOutOfTree;
+    std::printf("| `%s` | %s | %s | %s | %s | %s | %s | %s |\n", text_of(c["name"]).c_str(),
                 code(c.value("default", "")).c_str(), cell(c["needs"]).c_str(),
                 cell(c.value("bias", "")).c_str(), cell(c.value("aggregation", "")).c_str(),
-                c.value("randomised", false) ? "yes" : "no", cell(c["help"]).c_str());
+                c.value("randomised", false) ? "yes" : "no", is_on_host ? "CPU" : "GPU",
+                cell(c["help"]).c_str());
   }
   std::printf("<!-- compressors:end -->\n");
 }

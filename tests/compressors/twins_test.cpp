@@ -6,6 +6,7 @@
 #include "compressors/rounds/method.hpp"
 #include "conformance/rounds_together.hpp"
 #include "cuda/twins/coder.hpp"
+#include "cuda/twins/feedback.hpp"
 #include "cuda/twins/rounds.hpp"
 
 namespace tersum::test {
@@ -29,6 +30,7 @@ std::vector<std::string> specs_with_twins(bool rounds) {
                 "intsgd:bits=32", "powersgd:rank=1+ef+decay=0.5"});
   std::erase_if(specs, [&](const std::string& spec) {
     const auto compressor = make_compressor(spec);
+    if (spec.find("+ef=int8") != spec.npos) return true;  // Only a GPU's state has such arrays.
     return rounds ? !twins::RoundsTwin::make(*compressor) : !coder_of(*compressor);
   });
   return specs;
@@ -45,11 +47,8 @@ TEST(Twins, AreThereForAllQuantisersPowerSgdAndChunkedTopK) {
   for (const char* spec : {"fp8", "mxfp8", "mxfp4", "nvfp4", "qsgd", "natural", "nuqsgd", "onebit",
                            "twobit", "ecq", "3lc", "chunkedtopk", "sign+hadamard"})
     EXPECT_TRUE(coder_of(*make_compressor(spec))) << spec;
-  for (const char* spec : {"terngrad", "signsgd", "intsgd", "thc+ef", "powersgd+ef", "demo"})
+  for (const char* spec : {"terngrad", "signsgd", "intsgd", "thc+ef", "acpsgd+ef", "demo"})
     EXPECT_TRUE(twins::RoundsTwin::make(*make_compressor(spec))) << spec;
-  for (const char* spec :
-       {"fp8+ef21", "fp8+ef=int8", "fp8+lossless", "qsgd+hadamard", "topk|fp8", "thc+warmup=3"})
-    EXPECT_FALSE(twins::Recipe::of(*make_compressor(spec))) << spec;
 }
 
 TEST(Twins, FindAnInfinityInEveryFloatingType) {
@@ -73,6 +72,12 @@ class PayloadTwin : public testing::TestWithParam<std::string> {
   twins::Call call(std::size_t count, const SliceContext& context = {}) {
     workspace = Bytes(coder->workspace_bytes(count), kUnwritten);
     return {{}, count, context, workspace.data()};
+  }
+  void encode_with(const twins::Carry& carry, std::byte* payload) {
+    const twins::Call own = call(carry.count, carry.context);
+    if (carry.feedback.arrays == 0) return coder->encode(own, carry.gradient, payload);
+    coder->encode(own, twins::to_send(carry), payload);
+    twins::carry_over(carry, [&](const auto& target) { coder->decode(own, payload, target); });
   }
   /// False if the payload is refused.
   bool decode_to(Floats& values, twins::Target::Mode mode, const Bytes& payload,
@@ -101,8 +106,8 @@ TEST_P(PayloadTwin, HasThePayloadsStatesAndValuesOfTheCpu) {
         const SliceContext context{42, step, 0x1234567890abcdef, offset, 3};
         const Bytes expected = encode(*cpu, input, context, state.get());
         Bytes payload(coder->payload_bytes(count), kUnwritten), plain(payload.size());
-        coder->encode(call(count, context), input.data(), feedback,
-                      arrays_in(own, feedback.arrays, offset), payload.data());
+        const twins::Arrays arrays = arrays_in(own, feedback.arrays, offset);
+        encode_with({{}, input.data(), count, context, feedback, arrays, nullptr}, payload.data());
         payload.resize(compressors::pack_payload(*cpu, payload, count));
         ASSERT_EQ(payload, expected) << "step " << step;
 

@@ -57,7 +57,7 @@ simgpu_planted(peers "peer access is trusted" "the results differ from a sound h
 
 add_custom_target(simgpu_tests)
 add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
-  planted_test sanitized_changes_test tersum-info tersum-plan)
+  src_device_specs_test planted_test sanitized_changes_test tersum-info tersum-plan)
 
 # simgpu_choice(<name> <parts> <variables> <command>...): those tests of a program that CI takes. The label gpu runs it whole.
 function(simgpu_choice name parts variables)
@@ -71,6 +71,7 @@ endfunction()
 
 simgpu_choice(kernels 2 SIMGPU_DEVICES=4 cuda_test --unmarked=soak)
 simgpu_choice(runtime 3 SIMGPU_DEVICES=4 src_device_test --unmarked=soak)
+simgpu_choice(specs 2 SIMGPU_DEVICES=2 src_device_specs_test --unmarked=soak)
 simgpu_choice(turing 1 "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;NCCL_P2P_LEVEL=SYS;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
   cuda_test --marked=turing)
 

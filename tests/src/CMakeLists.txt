@@ -10,6 +10,8 @@ function(src_test name pattern)
 endfunction()
 
 if(TARGET tersum_cuda)
+  src_test(device_specs ^device/specs LABELS gpu)
+  target_compile_definitions(src_device_specs_test PRIVATE TERSUM_COMPRESSORS_PAGE="${PROJECT_SOURCE_DIR}/docs/reference/compressors.md")
   src_test(device ^device/ MANY LABELS gpu each_count)  # they skip where there is no GPU
   set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${PROJECT_SOURCE_DIR}/tests/compatibility/stored/gpus")
 endif()

@@ -157,13 +157,14 @@ __global__ __launch_bounds__(kPartThreads) void choose(SelectMemory memory, bool
 template <bool kAdd>
 __global__ __launch_bounds__(kThreads) void scatter(const std::byte* payload,
                                                     const std::uint32_t* indices,
-                                                    std::uint32_t kept, float* out,
+                                                    std::uint32_t kept, float* out, float* velocity,
                                                     const std::uint32_t* fault) {
   const std::uint32_t j = blockIdx.x * kThreads + threadIdx.x;
   if (*fault != 0 || j >= kept) return;
   const auto* values = reinterpret_cast<const float*>(payload + compressors::kHeaderBytes);
   float& x = out[indices[j]];
   x = applied<kAdd>(kAdd ? x : 0.0f, values[j]);
+  if (velocity != nullptr) velocity[indices[j]] = 0.0f;
 }
 
 __global__ __launch_bounds__(kThreads) void fill_zero(float* out, std::size_t count, bool aligned,
@@ -195,7 +196,9 @@ class DeviceTopK final : public DeviceCompressor {
   }
 
  private:
-  bool masks_sent() const override { return true; }
+  DeviceCompressorState::Form state_form() const override {
+    return state_arrays() > 0 ? DeviceCompressorState::kMasked : DeviceCompressorState::kPlain;
+  }
 
   TopKPayload layout(std::size_t count) const {
     return make_topk_payload(count, rule_.kept(count));
@@ -240,7 +243,7 @@ class DeviceTopK final : public DeviceCompressor {
     }
     const auto kernel = output.add ? scatter<true> : scatter<false>;
     kernel<<<blocks_for(packed.kept, kThreads), kThreads, 0, stream.get()>>>(
-        output.payload, indices, packed.kept, output.values, output.fault);
+        output.payload, indices, packed.kept, output.values, output.velocity, output.fault);
     check_launch("topk scatter");
   }
 

@@ -8,6 +8,7 @@
 #include "cuda/compressors/elementwise.hpp"
 #include "cuda/compressors/gather.hpp"
 #include "cuda/core/error.hpp"
+#include "cuda/twins/feedback.hpp"
 
 namespace tersum::runtime {
 
@@ -198,6 +199,12 @@ void DeviceSlice::decode_results(const Compressor& compressor, std::span<const P
 }
 
 void DeviceSlice::store() {
+  if (job_.compressor->traits().sends_changes) {
+    for (const Piece& piece : parts_)
+      gpu::twins::receive_changes(
+          stream_, values_of(piece), piece.count,
+          device_state_of(piece.part->state)->arrays_from(piece.part->context.offset));
+  }
   if (has_results_ || !values_lease_.data()) return;  // they are there
   store(parts_);
 }

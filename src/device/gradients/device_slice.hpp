@@ -73,7 +73,8 @@ class DeviceSlice {
   /// `payloads` are in device memory.
   void decode(const Compressor& compressor, std::span<const Piece> pieces,
               std::span<const std::byte> payloads, std::uint32_t encoder, bool add);
-  /// From values to the parts' results, unless decode_results() has written these.
+  /// From values to the parts' results, unless decode_results() has written these. With "+ef21"
+  /// the values are changes, to which it adds the last results first.
   void store();
 
   /// Whether the compressor's kernels read and write the gradients' own type.

@@ -78,10 +78,9 @@ class DeviceState final : public CompressorState {
   std::unique_ptr<CompressorState> on_host_;
 };
 
-gpu::twins::Arrays arrays_of(const gpu::DeviceCompressorState& state) {
-  if (state.arrays() == 0) return {};
-  if (state.arrays() == 1) return {state.current(0, 0), state.next(0, 0)};
-  return {state.current(0, 0), state.next(0, 0), state.current(1, 0), state.next(1, 0)};
+gpu::DeviceCompressorState::Form form_of(const gpu::twins::RoundsTwin& twin) {
+  return twin.has_small_residual() ? gpu::DeviceCompressorState::kSmall
+                                   : gpu::DeviceCompressorState::kPlain;
 }
 
 /// Calls a function once, on the engine's thread, then is gone.
@@ -137,7 +136,8 @@ std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& co
   auto& twin = twins_[&compressor];
   if (!twin) twin = gpu::twins::RoundsTwin::make(compressor);
   if (twin) {
-    auto arrays = std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream);
+    auto arrays =
+        std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream, form_of(*twin));
     return std::make_unique<DeviceState>(*shared_, std::move(arrays), twin->make_host_state(shape));
   }
   auto& coder = coders_[&compressor];
@@ -238,6 +238,7 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
   SharedDevice::ScratchPools former;  // To free them waits for streams, so that comes last.
   try {
     make_room_for_messages(jobs, credit_bytes);
+    make_room_for_messages(warmup, credit_bytes);
     std::vector<SliceMemory> slices;
     for (const auto& job : jobs) slices.push_back(memory_of(*job));
     for (const auto& job : warmup) slices.push_back(memory_of(*job));
@@ -371,7 +372,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
       const gpu::twins::RoomSize own = twin.room(part.shape, part.ranks);
       methods.push_back(twin.exchange({part,
                                        slice.stream(),
-                                       arrays_of(*state.state()),
+                                       state.state()->arrays_from(0),
                                        {device, own.device},
                                        {host, own.host}}));
       device += own.device;
@@ -466,6 +467,12 @@ Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::
 
 bool has_device_form(const Compressor& compressor) {
   return gpu::DeviceCompressor::make(compressor) || gpu::twins::RoundsTwin::make(compressor);
+}
+
+std::size_t device_form_bytes(const Compressor& compressor, std::size_t count) {
+  if (const auto twin = gpu::twins::RoundsTwin::make(compressor))
+    return gpu::DeviceCompressorState::bytes_for(twin->arrays(), count, form_of(*twin));
+  return gpu::DeviceCompressor::make(compressor)->state_bytes(count);
 }
 
 std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,

@@ -13,6 +13,7 @@
 #include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/exchange/checkpoints/host_residuals.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
+#include "src/exchange/checkpoints/sum_residuals.hpp"
 #include "src/exchange/exchange_state.hpp"
 
 namespace tersum {
@@ -116,7 +117,7 @@ Kind kind_of(const PlannedGradient& gradient) {
 
 /// True if every saved state can be taken as it is.
 bool is_of_plan(const Saved& saved, const ExchangePlan& plan) {
-  return saved.header.plan_hash == plan.state_hash &&
+  return plan.is_state_hash(saved.header.plan_hash) &&
          std::ranges::all_of(plan.gradients, [&](const PlannedGradient& gradient) {
            const auto found = saved.gradients.find(gradient.key);
            return found == saved.gradients.end() ||
@@ -262,6 +263,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
                                         : 1 / (sums ? now : before);
   const double reducer_weight = sums ? weight : weight * before;
 
+  const SumResiduals sum_residuals(*plan_, *memory_);
   std::vector<std::pair<CompressorState*, Bytes>> states;  // all are made before any is changed
   std::vector<std::pair<std::size_t, std::size_t>> shared;  // gradient, and its place in `states`
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
@@ -276,9 +278,12 @@ void ExchangeState::load(std::span<const View> given, Source source) {
         (compressors::common_part(state) || compressors::state_of_changes(traits, state)))
       kept.assign(found->second.state.begin(), found->second.state.end());
     if (same && is_saved) {
-      const View own = found->second.state, shard = found->second.reducer;
-      if (state != nullptr) states.emplace_back(state, Bytes(own.begin(), own.end()));
-      if (reducer != nullptr) states.emplace_back(reducer, Bytes(shard.begin(), shard.end()));
+      const Remembered& there = found->second;
+      Bytes own(there.state.begin(), there.state.end());
+      Bytes shard(there.reducer.begin(), there.reducer.end());
+      sum_residuals.settle(g, own, shard);
+      if (state != nullptr) states.emplace_back(state, std::move(own));
+      if (reducer != nullptr) states.emplace_back(reducer, std::move(shard));
     } else if (!kept.empty() && !is_residual) {
       states.emplace_back(state, std::move(kept));
     } else if (state != nullptr && traits.keeps_gradients) {

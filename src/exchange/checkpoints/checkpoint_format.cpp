@@ -8,6 +8,7 @@
 #include "compressors/wire/hash.hpp"
 #include "src/base/stored_formats.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
+#include "src/exchange/sizes/residual_memory.hpp"
 
 namespace tersum::checkpoint {
 namespace {
@@ -142,7 +143,8 @@ Bytes from_format_4(View saved, const ExchangePlan& plan) {
           "the GPUs of a host share their residuals, and this checkpoint is of an earlier release. "
           "Load it with the same ranks on each host, then save it again",
           Reason::SharedResiduals);
-    if (may_be_shared && found != nullptr && plan.is_summed_by_gpus(*found)) {
+    if (may_be_shared && found != nullptr && plan.is_summed_by_gpus(*found) &&
+        !may_move_to_host(*found->method)) {  // The CPU compressed those then, rank by rank.
       header.hosts = static_cast<std::uint64_t>(plan.hosts.hosts());
       append_kind(bytes, Kind::HostResidual);
     } else {

@@ -101,7 +101,9 @@ std::uint64_t device_state_bytes(const Compressor& compressor, std::uint64_t ele
   const bool has_state = compressor.traits().aggregation == Aggregation::Rounds ||
                          compressor.make_state(1) || (reducer && reducer->make_state(1));
   if (!has_state) return 0;
-  return kResiduals * elements * (compressor.spec().find("momentum") == std::string::npos ? 1 : 2);
+  const bool keeps_more =
+      compressor.traits().sends_changes || compressor.spec().find("momentum") != std::string::npos;
+  return kResiduals * elements * (keeps_more ? 2 : 1);
 }
 
 }  // namespace tersum::runtime

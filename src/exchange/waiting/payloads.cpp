@@ -9,8 +9,7 @@ namespace tersum {
 /// these from starting, since they do not overdraw the credit for other hosts.
 bool WaitingPayloads::suit(const ExchangePlan& plan) {
   const auto can_wait = [](const PlannedGradient& gradient) {
-    return gradient.owner && !gradient.is_relayed && gradient.count > 0 &&
-           (!gradient.on_device() || runtime::has_device_form(*gradient.method));
+    return gradient.owner && !gradient.is_relayed && gradient.count > 0 && !gradient.on_host;
   };
   return plan.in_place && !plan.has_state && plan.hosts.hosts() > 1 &&
          plan.schedule.policy != scheduler::Policy::Dear &&

@@ -70,7 +70,7 @@ std::vector<GradientCase> gradient_cases() {
   for (const char* spec : {"thc+ef", "powersgd:rank=2+ef+momentum=0.9", "terngrad", "intsgd",
                            "signsgd:momentum=0.9", "sign+hadamard=nearest+ef", "demo:k=100"})
     all.insert(all.end(), {{spec, DType::Float32, 3}, {spec, DType::BFloat16, 2}});
-  for (const char* spec : {"dgc", "onebit+ef21", "sign+ef+warmup=2"})  // on the host
+  for (const char* spec : {"dgc", "countsketch", "atomo+warmup=2"})
     all.push_back({spec, DType::BFloat16, 2});
   for (std::size_t i = 0, count = all.size(); i < count; ++i)
     all.push_back({all[i].spec, all[i].dtype, all[i].ranks == 3 ? 2 : all[i].ranks, true});

@@ -70,6 +70,7 @@ struct StepsCase {
 std::vector<StepsCase> steps_cases() {
   std::vector<StepsCase> all;
   for (const std::string& spec : device_specs()) {
+    if (make_compressor(spec)->traits().sends_changes) continue;  // Hosts do not add those up first.
     all.push_back({spec});
     all.push_back({spec, DType::BFloat16, ReduceOp::Sum});
   }
