@@ -22,15 +22,14 @@
 //            uniform
 // Exchange   recompress
 #include <algorithm>
-#include <array>
-#include <bit>
-#include <cmath>
 #include <cstring>
+#include <memory>
 #include <numeric>
 #include <vector>
 
 #include "compressors/decorators.hpp"
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/kernels/rotation.hpp"
 #include "compressors/methods/coded.hpp"
 #include "compressors/wire/block_scales.hpp"
 #include "compressors/wire/philox.hpp"
@@ -43,42 +42,8 @@ constexpr std::size_t kRotated = 4096;
 
 enum class RotationScale : std::uint8_t { None, Nearest, Unbiased };
 
-/// H of x, whose size is a power of two.
-void transform(std::span<float> x) {
-  for (std::size_t half = 1; half < x.size(); half *= 2) {
-    for (std::size_t first = 0; first < x.size(); first += 2 * half) {
-      float* const low = x.data() + first;
-      float* const high = low + half;
-      for (std::size_t i = 0; i < half; ++i) {
-        const float sum = low[i] + high[i];
-        high[i] = low[i] - high[i];
-        low[i] = sum;
-      }
-    }
-  }
-  kernels::multiply(x.data(), 1.0f / std::sqrt(static_cast<float>(x.size())), x.data(), x.size());
-}
-
-/// H of all pieces.
-void transform_pieces(std::span<float> x) {
-  while (!x.empty()) {
-    const std::size_t piece = std::min(kRotated, std::bit_floor(x.size()));
-    transform(x.first(piece));
-    x = x.subspan(piece);
-  }
-}
-
-void flip_signs(const SliceContext& context, std::span<float> x) {
-  const DrawStream stream = draw_stream(context, Purpose::Rotation);
-  std::array<std::uint16_t, kChunk> draws;
-  for (std::size_t first = 0; first < x.size(); first += kChunk) {
-    const std::size_t count = std::min(kChunk, x.size() - first);
-    draw_16(stream, context.offset + first, std::span(draws).first(count));
-    for (std::size_t i = 0; i < count; ++i) {
-      const std::uint32_t sign = std::uint32_t{draws[i]} << 31;
-      x[first + i] = std::bit_cast<float>(std::bit_cast<std::uint32_t>(x[first + i]) ^ sign);
-    }
-  }
+kernels::Rotation rotation_of(const SliceContext& context) {
+  return {draw_stream(context, Purpose::Rotation), context.offset, kRotated};
 }
 
 class Rotated final : public Compressor, public SecondStage {
@@ -112,10 +77,9 @@ class Rotated final : public Compressor, public SecondStage {
                        std::span<std::byte> payload) const override {
     const std::size_t most = max_payload_bytes(input.size()) - kHeaderBytes;
     const auto body = begin_payload(traits_, flags(), input.size(), most, payload);
-    std::vector<float> rotated(input.begin(), input.end());
-    flip_signs(context, rotated);
-    transform_pieces(rotated);
-    for (float& value : rotated) value = with_usual_nan(value);
+    const auto room = std::make_unique_for_overwrite<float[]>(input.size());
+    const std::span rotated(room.get(), input.size());
+    kernels::rotate(rotation_of(context), input, rotated.data());
     std::size_t bytes = base_->compress(rotated, context, nullptr, body);
     if (scale_ != RotationScale::None) {
       std::vector<float> decoded(input.size());
@@ -123,7 +87,7 @@ class Rotated final : public Compressor, public SecondStage {
       for (std::size_t first = 0; first < input.size(); first += kRotated) {
         const std::size_t count = std::min(kRotated, input.size() - first);
         store(body.data() + bytes, 0,
-              factor(std::span(rotated).subspan(first, count), decoded.data() + first));
+              factor(rotated.subspan(first, count), decoded.data() + first));
         bytes += sizeof(float);
       }
     }
@@ -144,15 +108,14 @@ class Rotated final : public Compressor, public SecondStage {
       kernels::multiply(block.data(), load<float>(body.data() + inner, b), block.data(),
                         block.size());
     }
-    transform_pieces(output);
-    flip_signs(context, output);
+    kernels::rotate_back(rotation_of(context), output);
   }
 
   void decompress_add(std::span<const std::byte> payload, const SliceContext& context, float scale,
                       std::span<float> accumulator) const override {
-    std::vector<float> decoded(accumulator.size());
-    decompress(payload, context, decoded);
-    kernels::add_scaled(accumulator.data(), scale, decoded.data(), decoded.size());
+    const auto decoded = std::make_unique_for_overwrite<float[]>(accumulator.size());
+    decompress(payload, context, {decoded.get(), accumulator.size()});
+    kernels::add_scaled(accumulator.data(), scale, decoded.get(), accumulator.size());
   }
 
   std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const override {

@@ -16,10 +16,11 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cmath>
 #include <limits>
+#include <memory>
 
+#include "compressors/kernels/rotation.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/rounds/code_sums.hpp"
 #include "compressors/rounds/method.hpp"
@@ -29,18 +30,51 @@
 namespace tersum::compressors {
 namespace {
 
-/// x times the Hadamard matrix over sqrt(its size), a power of two: its own inverse.
-void rotate(std::span<float> x) {
-  for (std::size_t half = 1; half < x.size(); half *= 2)
-    for (std::size_t first = 0; first < x.size(); first += 2 * half)
-      for (std::size_t i = first; i < first + half; ++i) {
-        const float a = x[i], b = x[i + half];
-        x[i] = a + b;
-        x[i + half] = a - b;
-      }
-  const float factor = 1 / std::sqrt(static_cast<float>(x.size()));
-  for (float& value : x) value *= factor;
-}
+/// A gradient's blocks, one at a time, so that all steps find theirs in the cache.
+class ThcBlocks {
+ public:
+  ThcBlocks(const SliceContext& context, std::size_t count, double limit)
+      : signs_(draw_stream(context, Purpose::Factors)),
+        rounding_(draw_stream(context, Purpose::Rounding)),
+        count_(count),
+        limit_(limit) {}
+
+  /// Writes the codes of the block at `first`. Takes what they stand for off `rest`, if it is there.
+  void encode(std::size_t first, std::span<const float> input, std::span<float> rest,
+              std::span<std::int8_t> codes) {
+    const std::size_t size = size_at(first), real = std::min(size, count_ - first);
+    const std::span block = std::span(values_).first(size);
+    std::fill(std::copy_n(&input[first], real, block.begin()), block.end(), 0.0f);
+    kernels::rotate(rotation_at(first), block, block.data());
+    draw_16(rounding_, first, std::span(draws_).first(size));
+    kernels::round_to_points(block, limit_, thc::kPoints, draws_.data(), &codes[first],
+                             points_.data());
+    if (rest.empty()) return;
+    const float* const sent = decode(first, points_.data(), 1).data();
+    for (std::size_t i = 0; i < real; ++i) rest[first + i] -= sent[i];
+  }
+
+  /// Returns the gradient's elements in the block at `first`, for the `sums` of so many ranks there.
+  std::span<const float> decode(std::size_t first, const std::int32_t* sums, int ranks) {
+    const std::size_t size = size_at(first);
+    kernels::values_of_points({sums, size}, limit_, thc::kSteps, ranks, values_.data());
+    kernels::rotate_back(rotation_at(first), std::span(values_).first(size));
+    return std::span(values_).first(std::min(size, count_ - first));
+  }
+
+ private:
+  std::size_t size_at(std::size_t first) const {
+    return std::min(thc::kRotated, thc::padded(count_) - first);
+  }
+  kernels::Rotation rotation_at(std::size_t first) const { return {signs_, first, thc::kRotated}; }
+
+  const DrawStream signs_, rounding_;  // The signs are the same on all ranks.
+  const std::size_t count_;
+  const double limit_;
+  std::array<float, thc::kRotated> values_{};
+  std::array<std::int32_t, thc::kRotated> points_{};
+  std::array<std::uint16_t, thc::kRotated> draws_{};
+};
 
 class Thc final : public RoundsMethod {
  public:
@@ -63,70 +97,17 @@ class Thc final : public RoundsMethod {
       co_return;
     }
     const double limit = thc::kLimit * norm / std::sqrt(static_cast<double>(all));
-    std::vector<float> values(all);
-    std::ranges::copy(part.input, values.begin());
-    turn(values, part.context, false);
+    ThcBlocks blocks(part.context, count, limit);
     std::vector<std::int8_t> codes(all);
-    round_to_points(values, limit, part.context, codes);
-    if (!part.rest.empty()) {
-      for (std::size_t i = 0; i < all; ++i)
-        values[i] = value_of(thc::kPoints[code(codes[i])], 1, limit);
-      turn(values, part.context, true);
-      for (std::size_t i = 0; i < count; ++i) part.rest[i] -= values[i];
-    }
+    for (std::size_t first = 0; first < count; first += thc::kRotated)
+      blocks.encode(first, part.input, part.rest, codes);
 
-    std::vector<std::int32_t> sums(all);
-    CodeSums codec(4, thc::kPoints, part.ranks, codes, sums, traits());
+    const auto sums = std::make_unique_for_overwrite<std::int32_t[]>(all);
+    CodeSums codec(4, thc::kPoints, part.ranks, codes, {sums.get(), all}, traits());
     for (Rounds rounds = reduce_by_owners(part, all, codec, traits()); rounds.next();)
       co_yield rounds.round();
-    for (std::size_t i = 0; i < all; ++i) values[i] = value_of(sums[i], part.ranks, limit);
-    turn(values, part.context, true);
-    std::copy_n(values.begin(), count, part.sum.begin());
-  }
-
- private:
-  static std::size_t code(std::int8_t packed) { return static_cast<std::uint8_t>(packed) & 15u; }
-
-  static float value_of(std::int32_t sum, int ranks, double limit) {
-    return static_cast<float>(limit * (2.0 * sum / thc::kSteps - ranks));
-  }
-
-  /// Signs, which are the same on all ranks, and the transform of each block; or back.
-  static void turn(std::span<float> values, const SliceContext& context, bool back) {
-    const DrawStream stream = draw_stream(context, Purpose::Factors);
-    std::array<std::uint16_t, thc::kRotated> draws;
-    for (std::size_t first = 0; first < values.size(); first += thc::kRotated) {
-      const auto block = values.subspan(first, std::min(thc::kRotated, values.size() - first));
-      draw_16(stream, first, std::span(draws).first(block.size()));
-      if (back) rotate(block);
-      for (std::size_t i = 0; i < block.size(); ++i)
-        if (draws[i] & 1) block[i] = -block[i];
-      if (!back) rotate(block);
-    }
-  }
-
-  static void round_to_points(std::span<const float> values, double limit,
-                              const SliceContext& context, std::span<std::int8_t> codes) {
-    const DrawStream stream = draw_stream(context, Purpose::Rounding);
-    std::array<std::uint16_t, thc::kRotated> draws;
-    std::array<std::int8_t, thc::kSteps + 1> below;  // the last code whose point is not above i
-    for (std::size_t i = 0, next = 0; i < below.size(); ++i) {
-      if (next + 1 < thc::kPoints.size() && thc::kPoints[next + 1] <= static_cast<int>(i)) ++next;
-      below[i] = static_cast<std::int8_t>(std::min(next, thc::kPoints.size() - 2));
-    }
-    for (std::size_t first = 0; first < values.size(); first += thc::kRotated) {
-      const std::size_t size = std::min(thc::kRotated, values.size() - first);
-      draw_16(stream, first, std::span(draws).first(size));
-      for (std::size_t i = 0; i < size; ++i) {
-        const double place = std::clamp((values[first + i] / limit + 1) * (thc::kSteps / 2), 0.0,
-                                        static_cast<double>(thc::kSteps));
-        const std::int8_t lower = below[static_cast<std::size_t>(place)];
-        const double from = thc::kPoints[static_cast<std::size_t>(lower)],
-                     to = thc::kPoints[static_cast<std::size_t>(lower) + 1];
-        const bool up = (draws[i] + 0.5) / 65536 < (place - from) / (to - from);
-        codes[first + i] = static_cast<std::int8_t>(lower + (up ? 1 : 0));
-      }
-    }
+    for (std::size_t first = 0; first < count; first += thc::kRotated)
+      std::ranges::copy(blocks.decode(first, &sums[first], part.ranks), &part.sum[first]);
   }
 };
 

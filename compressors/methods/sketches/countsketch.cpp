@@ -19,14 +19,13 @@
 // Exchange   linear: tables are summed in fp32
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <cmath>
 
+#include "compressors/kernels/sketch.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/selection.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/text.hpp"
-#include "compressors/wire/hash.hpp"
 #include "compressors/wire/philox.hpp"
 
 namespace tersum::compressors {
@@ -38,24 +37,20 @@ constexpr std::size_t kMostRows = 9;
 class RowHash {
  public:
   RowHash() = default;
-  RowHash(const DrawStream& stream, std::size_t row, std::size_t columns) : columns_(columns) {
+  RowHash(const DrawStream& stream, std::size_t row, std::size_t columns)
+      : columns_(static_cast<std::uint32_t>(columns)) {
     const auto words = draw(stream, row);
     keys_ = {words[0], words[1]};
   }
 
-  struct Place {
-    std::size_t column;
-    float sign;
-  };
-  Place operator()(std::size_t element) const noexcept {
-    const std::uint32_t hash = mix_bits(static_cast<std::uint32_t>(element) ^ keys_[0]);
-    return {static_cast<std::size_t>(std::uint64_t{hash} * columns_ >> 32),
-            (mix_bits(hash ^ keys_[1]) & 1u) != 0 ? -1.0f : 1.0f};
+  /// Finds the places of the run of elements from `first` on.
+  void operator()(std::size_t first, kernels::SketchPlaces& places) const noexcept {
+    kernels::find_places(keys_.data(), columns_, static_cast<std::uint32_t>(first), places);
   }
 
  private:
   std::array<std::uint32_t, 2> keys_{};
-  std::uint64_t columns_ = 1;
+  std::uint32_t columns_ = 1;
 };
 
 class CountSketch final : public SparseMethod<CountSketch> {
@@ -89,12 +84,16 @@ class CountSketch final : public SparseMethod<CountSketch> {
     std::fill(body.begin(), body.end(), std::byte{0});
     const DrawStream stream = draw_stream(context, Purpose::IndexSet);
     const std::size_t columns = columns_of(input.size());
+    kernels::SketchPlaces places{};
     for (std::size_t row = 0; row < rows_ && !input.empty(); ++row) {
       const RowHash hash(stream, row, columns);
       std::byte* const sums = body.data() + row * columns * sizeof(float);
-      for (std::size_t i = 0; i < input.size(); ++i) {
-        const auto [column, sign] = hash(i);
-        store(sums, column, load<float>(sums, column) + sign * input[i]);
+      for (std::size_t first = 0; first < input.size(); first += kernels::kSketchRun) {
+        hash(first, places);
+        for (std::size_t i = 0; i < std::min(kernels::kSketchRun, input.size() - first); ++i) {
+          const std::size_t column = places.columns[i];
+          store(sums, column, load<float>(sums, column) + places.signs[i] * input[first + i]);
+        }
       }
     }
     return kHeaderBytes + body.size();
@@ -124,13 +123,18 @@ class CountSketch final : public SparseMethod<CountSketch> {
     const std::size_t columns = columns_of(count);
     std::array<RowHash, kMostRows> hashes;
     for (std::size_t row = 0; row < rows_; ++row) hashes[row] = RowHash(stream, row, columns);
-    std::array<float, kMostRows> found;
-    for (std::size_t i = 0; i < count; ++i) {
+    kernels::SketchPlaces places{};
+    std::array<kernels::SketchValues, kMostRows> found{};
+    for (std::size_t first = 0; first < count; first += kernels::kSketchRun) {
       for (std::size_t row = 0; row < rows_; ++row) {
-        const auto [column, sign] = hashes[row](i);
-        found[row] = sign * load<float>(body.data(), row * columns + column);
+        hashes[row](first, places);
+        const std::byte* const sums = body.data() + row * columns * sizeof(float);
+        for (std::size_t i = 0; i < kernels::kSketchRun; ++i)
+          found[row][i] = places.signs[i] * load<float>(sums, places.columns[i]);
       }
-      reader.estimates_[i] = median(found);
+      kernels::sort_rows(found.data(), rows_);
+      std::copy_n(found[rows_ / 2].begin(), std::min(kernels::kSketchRun, count - first),
+                  &reader.estimates_[first]);
     }
     reader.positions_ = select_largest(reader.estimates_, rule_.kept(count));
     return reader;
@@ -144,18 +148,6 @@ class CountSketch final : public SparseMethod<CountSketch> {
   }
   std::size_t table_bytes(std::size_t count) const {
     return count == 0 ? 0 : rows_ * columns_of(count) * sizeof(float);
-  }
-
-  // Of rows_ numbers, an odd number of them. NaN has a place in the order, too.
-  float median(std::array<float, kMostRows>& values) const {
-    const auto order = [](float value) {
-      const auto bits = std::bit_cast<std::int32_t>(value);
-      return bits < 0 ? bits ^ 0x7fffffff : bits;
-    };
-    const auto middle = values.begin() + static_cast<std::ptrdiff_t>(rows_ / 2);
-    std::nth_element(values.begin(), middle, values.begin() + static_cast<std::ptrdiff_t>(rows_),
-                     [&](float a, float b) { return order(a) < order(b); });
-    return *middle;
   }
 
   std::size_t rows_;
