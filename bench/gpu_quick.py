@@ -1,6 +1,7 @@
 """Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
 
-Three plain jobs on two emulated hosts come first, and show what TERSUM_AUTO chooses on fast links.
+Steps with every compressor, and through Horovod's interface, come first, on two emulated hosts.
+Three plain jobs then show what TERSUM_AUTO chooses on fast links.
 A model of 1.1 B parameters follows, with the variable and with NCCL: LoRA under ZeRO 3, replicas,
 PyTorch's hooks, and after some probes many other ways. Then come the loss at a real batch size, a
 model of 8 B, a profile of the row that is furthest from its computing, tests and other benchmarks.
@@ -9,27 +10,25 @@ Each step has a time limit and a log. quick.md in the directory is written anew 
 All of it takes longer than one run. A later run with the same directory leaves out the stages that
 have passed, and --only chooses parts.
 
-It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate, peft
-and deepspeed in python3. The times suit 16 cores. With fewer, give --minutes.
+It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate, peft,
+deepspeed, torchvision and keras in python3. The times suit 16 cores. With fewer, give --minutes.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import functools
-import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+from quick_steps import ROOT, Run, Step
+
 PYTHON = (sys.executable, "-B")
 # Arguments of the example for each way of training.
 TRAININGS = {
@@ -46,8 +45,8 @@ FOR_NCCL = (
     "sh",
 )
 PARTS = """
-    choices lora replicas hooks probes llm loss large profile first overlap trainer kernels train
-    check tests gpt2
+    compressors horovod keras choices lora replicas hooks probes llm loss large profile first
+    overlap trainer kernels train check tests gpt2
 """.split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
 RATES = "10gbit", "25gbit", "none"
@@ -63,6 +62,15 @@ RIVALS = {
     "replicas": ([LAYOUTS], [f"--warmup 2 --steps 3 {LAYOUTS}", "fsdp/alone fsdp/4/alone"]),
     "hooks": (["ddp/fp32"], ["ddp/fp32 ddp/fp32/bf16hook ddp/fp32/powersgd", "ddp/fp32/alone"]),
 }
+# The commands of bench/steps for each part, and those that make them small for a trial on CPUs.
+STEPS = {
+    "compressors": (["every_compressor.py"], ["every_compressor.py --model tiny"]),
+    "horovod": (
+        ["horovod_gpu.py bert", "horovod_gpu.py resnet50", "horovod_gpu.py calls"],
+        ["horovod_gpu.py tiny"],
+    ),
+    "keras": (["keras_gpu.py"], ["keras_gpu.py --width 64"]),
+}
 FIRST_TESTS = [
     f"tests/torch/gpu/test_{name}.py" for name in ("few_bits", "on_one_card", "several_streams")
 ]
@@ -74,117 +82,6 @@ LOSS_TOLERANCE = 0.01
 TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
 SHARDS = 3
 ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*"  # they read the free memory of the whole card
-
-
-class Step:
-    """A command that runs in the background, with a time limit and a log."""
-
-    def __init__(self, log: Path, end: float, command: Sequence[object], **variables: str):
-        self.name, self.log, self.end = log.stem, log, end
-        self.begin, self.seconds = time.monotonic(), 0.0
-        self.verdict = "" if end > self.begin else "not run: no time was left"
-        self.process: subprocess.Popen[bytes] | None = None
-        with log.open("w", encoding="utf-8") as file, contextlib.suppress(OSError):
-            if not self.verdict:
-                self.process = subprocess.Popen(
-                    [str(word) for word in command],
-                    cwd=ROOT,
-                    env={**os.environ, **variables},
-                    stdin=subprocess.DEVNULL,
-                    stdout=file,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,
-                )
-        if self.process is None and not self.verdict:
-            self.verdict = f"FAILED: {command[0]} cannot be started"
-
-    def signal(self, number: int) -> None:
-        """Signals the command and all that it has started, in whichever process group."""
-        if self.process is None or self.verdict:
-            return
-        for entry in Path("/proc").iterdir():
-            with contextlib.suppress(OSError, ValueError):
-                if os.getsid(int(entry.name)) == self.process.pid:
-                    os.kill(int(entry.name), number)
-
-    def wait(self) -> bool:
-        """Waits for the command's end or for its limit. Returns whether it has passed."""
-        if self.process is not None and not self.verdict:
-            try:
-                status = self.process.wait(max(0, self.end - time.monotonic()))
-                verdict = "passed" if status == 0 else f"FAILED with status {status}"
-            except subprocess.TimeoutExpired:
-                self.signal(signal.SIGTERM)
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    self.process.wait(3)
-                verdict = "STOPPED at its time limit"
-            self.signal(signal.SIGKILL)
-            self.verdict, self.seconds = verdict, time.monotonic() - self.begin
-        return self.verdict == "passed"
-
-    def output(self) -> str:
-        return self.log.read_text(encoding="utf-8", errors="replace")
-
-
-class Run:
-    """The steps of one run, and their summary."""
-
-    def __init__(self, folder: Path, seconds: float) -> None:
-        self.folder, self.seconds, self.end = folder, seconds, time.monotonic() + seconds
-        self.steps: list[Step] = []
-        self.rows: list[tuple[str, bool, str]] = []  # name, passed, text
-        self._progress = folder / "progress.json"
-        self._passed: dict[str, list[str]] = {}  # the sections of the stages that have passed
-        if self._progress.exists():
-            self._passed = json.loads(self._progress.read_text(encoding="utf-8"))
-        self.sections = [section for its in self._passed.values() for section in its]
-
-    def stage(self, name: str, action: Callable[[], object]) -> None:
-        """Runs the action, unless it has passed in an earlier run or no time is left."""
-        if name in self._passed:
-            self.record(name, True, "passed in an earlier run")
-        elif time.monotonic() >= self.end:
-            self.record(name, False, "not run: no time was left, so run this again")
-        else:
-            rows, sections = len(self.rows), len(self.sections)
-            action()
-            if all(passed for _, passed, _ in self.rows[rows:]):
-                self._passed[name] = self.sections[sections:]
-                self._progress.write_text(json.dumps(self._passed), encoding="utf-8")
-
-    def start(self, name: str, share: float, *command: object, **variables: str) -> Step:
-        """Starts a step that may take `share` of the whole run's time, or what is left of it."""
-        end = min(self.end, time.monotonic() + share * self.seconds)
-        self.steps.append(Step(self.folder / f"{name}.log", end, command, **variables))
-        return self.steps[-1]
-
-    def finish(self, step: Step) -> bool:
-        passed = step.wait()
-        self.record(step.name, passed, f"{step.verdict} ({step.seconds:.0f} s){tests_in(step)}")
-        return passed
-
-    def record(self, name: str, passed: bool, text: str) -> None:
-        self.rows.append((name, passed, text))
-        print(f"{name}: {text}", flush=True)
-        self.save()
-
-    def save(self) -> None:
-        lines = ["# Tersum on a GPU", "", "| step | result |", "|---|---|"]
-        lines += [f"| {name} | {text} |" for name, _, text in self.rows]
-        text = "\n\n".join(["\n".join(lines), *self.sections]) + "\n"
-        (self.folder / "quick.md").write_text(text, encoding="utf-8")
-
-
-def tests_in(step: Step) -> str:
-    """Counts the tests in a log of GoogleTest or pytest, also in one that was stopped."""
-    text = step.output()
-    verdicts = re.findall(r"(?m)^\[ +(OK|FAILED|SKIPPED) +\] .* \(\d+ ms\)$", text)
-    verdicts += re.findall(r"(?m)^\S+::.* (PASSED|FAILED|ERROR|SKIPPED)\b", text)
-    passed, skipped = verdicts.count("OK") + verdicts.count("PASSED"), verdicts.count("SKIPPED")
-    counts = (
-        f"; tests: {passed} passed, {len(verdicts) - passed - skipped} failed, {skipped} skipped"
-    )
-    return counts if verdicts else ""
 
 
 def build(run: Run, folder: Path) -> bool:
@@ -274,6 +171,14 @@ def probe(run: Run, name: str) -> None:
     variables = {} if name == "size" else {"TERSUM_AUTO": AUTO}
     command = (*hosts, *PYTHON, "bench/torch/card_probe.py", name)
     keep_table(run, run.start(f"probe_{name}", 0.12, *command, **variables), f"The probe {name}")
+
+
+def time_steps(run: Run, command: str) -> None:
+    """Runs a program of bench/steps at the first rate. Keras runs on PyTorch."""
+    program, *arguments = command.split()
+    words = (*two_hosts(run, RATES[0]), *PYTHON, f"bench/steps/{program}", *arguments)
+    step = run.start(re.sub(r"\W+", "_", command), 0.3, *words, KERAS_BACKEND="torch")
+    keep_table(run, step, f"Rate {RATES[0]}, {command}")
 
 
 def held_out_loss(run: Run, optimizer: str) -> None:
@@ -444,6 +349,9 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
     if not options.no_build and not build(run, folder):
         return
     has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
+    for part in filter(options.only.__contains__, STEPS):
+        for command in STEPS[part][options.device == "cpu"]:
+            run.stage(command, functools.partial(time_steps, run, command))
     if options.device == "cuda":
         on_cards(run, options.only)
     hosts, device = two_hosts(run), options.device

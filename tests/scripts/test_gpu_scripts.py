@@ -21,6 +21,7 @@ def load(path):
     return module
 
 
+load("bench/quick_steps.py")
 quick = load("bench/gpu_quick.py")
 
 
