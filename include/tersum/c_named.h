@@ -24,7 +24,7 @@ enum {
   TERSUM_NAMED_BARRIER = 6
 };
 
-/** One tensor of a call, dense and in C's order, in host memory. */
+/** One tensor of a call, dense and in C's order. */
 typedef struct tersum_named_tensor {
   const void* input; /**< of a broadcast: of the root only */
   void* output;      /**< may be the input; all-gather, all-to-all and reduce-scatter ignore it */
@@ -54,11 +54,16 @@ typedef struct tersum_named_call {
 /** All ranks of `comm` call it; it blocks. Free it with tersum_named_destroy(). */
 TERSUM_API int tersum_named_create(tersum_comm_t* comm, tersum_named_t** named);
 
-/** Starts a call. It runs when all ranks have made a call of this name. Free *work with
+/** Starts a call on host memory. It runs when all ranks have made a call of this name. Free *work with
  * tersum_work_free(), and leave the tensors' memory alone until the work is done.
  * TERSUM_INVALID_ARGUMENT if a call of this name is pending on this rank. */
 TERSUM_API int tersum_named_start(tersum_named_t* named, const tersum_named_call_t* call,
                                   tersum_work_t** work);
+
+/** The same for tensors on a GPU that are ready behind all that is in `stream` (a cudaStream_t; NULL
+ * is the default stream). See NamedCalls::start() in tersum/named_calls.hpp. */
+TERSUM_API int tersum_named_start_on_gpu(tersum_named_t* named, const tersum_named_call_t* call,
+                                         void* stream, tersum_work_t** work);
 
 /** This rank makes no more calls until all ranks have joined, which ends the work. With `everything` 1
  * the others can go on with all collectives without it, with 0 with all-reduces only. */
@@ -72,6 +77,11 @@ TERSUM_API int tersum_named_set_match_timeout(tersum_named_t* named, int64_t tim
  * there). The memory lives until tersum_work_free(). */
 TERSUM_API int tersum_named_result(const tersum_work_t* work, size_t tensor, void** data,
                                    size_t* rows);
+
+/** For a call on a GPU: puts a copy of that result to the GPU memory `to` into `stream`, a stream of
+ * the current device. Its memory is freed when that is done, so each can be taken once. */
+TERSUM_API int tersum_named_take_result(const tersum_work_t* work, size_t tensor, void* to,
+                                        void* stream);
 
 /** Of tersum_named_join(), when it has ended: the rank that has joined last. */
 TERSUM_API int tersum_named_last_joined(const tersum_work_t* work, int* rank);

@@ -38,7 +38,7 @@ enum class NamedKind : std::uint8_t {
   Barrier = 6,
 };
 
-/// One tensor of a call, dense and in C's order, in host memory.
+/// One tensor of a call, dense and in C's order.
 struct NamedTensor {
   const void* input = nullptr;
   /// Where the result goes; may be the input. AllGather, AllToAll and ReduceScatter make memory for
@@ -63,7 +63,7 @@ struct NamedCall {
   std::vector<std::size_t> splits;
   /// Among calls that could start, the lowest goes first. This rank's own: the lowest counts.
   int priority = 0;
-  /// Whatever else must agree, in words that an error can show: "tensors on a GPU".
+  /// Whatever else must agree, in words that an error can show: "the second epoch".
   std::string remark;
   /// Of an AllReduce or ReduceScatter, as CallOptions::compressor. If it is empty,
   /// TERSUM_SUM_COMPRESSOR decides for each tensor by its own size.
@@ -87,12 +87,16 @@ class NamedWork : public Work {
   explicit NamedWork(std::shared_ptr<NamedWorkState> state);
   /// Error InvalidState before the call has succeeded. Lives as long as a copy of this handle.
   const NamedResult& result() const;
+  /// For a call on a GPU: puts a copy of result().data[tensor] to the GPU memory `to` into `stream`,
+  /// which belongs to the current device. Never blocks. That entry of the data becomes null, and its
+  /// memory is freed when the copy is done. One thread at a time.
+  void take_result(std::size_t tensor, void* to, Stream stream) const;
 
  private:
   std::shared_ptr<NamedWorkState> named_;
 };
 
-/// Collectives on host memory that meet by name: ranks make them in any order, from any thread.
+/// Collectives that meet by name: ranks make them in any order, from any thread.
 ///
 /// - A call starts when all ranks have made it. The first rank of the communicator hears of all
 ///   calls and gives out their order. A call that is repeated costs some bits for that.
@@ -113,6 +117,18 @@ class NamedCalls {
   /// Keep the tensors' memory alive and untouched until the Work is done. Error InvalidArgument if a
   /// call of this name is pending on this rank, or if something is wrong with the call itself.
   NamedWork start(NamedCall call) const;
+
+  /// The same for tensors on a GPU that are ready behind all that is in `stream` now. When the Work
+  /// is done, any stream may use the results. All ranks of a call take the same form.
+  ///
+  /// - The first call takes the thread's current GPU for all later ones, and waits for its streams.
+  /// - Inside one host the tensors stay on the GPUs. No kernel and no stream waits for another rank,
+  ///   so calls need no common order with those of an exchange or of NCCL.
+  /// - These go through host memory: calls between hosts, and while a rank has joined; compressed
+  ///   sums; Adasum; scaled integers; and reductions that a Communicator lacks for GPU memory.
+  /// - Memory that the call makes for results is the GPU's, or pinned if that is full.
+  /// - A failed call leaves its outputs undefined. It cannot be captured into a CUDA graph.
+  NamedWork start(NamedCall call, Stream stream) const;
 
   /// This rank makes no more calls until all ranks have joined, which ends the Work. Meanwhile the
   /// others' sums and averages count zeros for it, and other reductions leave it out. Other

@@ -284,9 +284,11 @@ _FUNCTIONS = """
     checkpoint_destroy     pointer
     named_create           pointer pointer
     named_start            pointer pointer pointer
+    named_start_on_gpu     pointer pointer pointer pointer
     named_join             pointer int pointer
     named_set_match_timeout pointer int64
     named_result           pointer size pointer pointer
+    named_take_result      pointer size pointer pointer
     named_last_joined      pointer pointer
     named_sent_bytes       pointer pointer
     named_destroy          pointer

@@ -61,11 +61,11 @@ int start_named(tersum_named_t* named, tersum_work_t** work, Call&& call) noexce
   });
 }
 
-const NamedResult& result_of(const tersum_work_t* work) {
+const NamedWork& named_work_of(const tersum_work_t* work) {
   const NamedWork& named = required(work, "work").named;
   if (!named.valid())
     throw Error(Code::InvalidArgument, "this work is not that of a named call: it has no result");
-  return named.result();
+  return named;
 }
 
 }  // namespace
@@ -87,6 +87,14 @@ int tersum_named_start(tersum_named_t* named, const tersum_named_call_t* call,
   });
 }
 
+int tersum_named_start_on_gpu(tersum_named_t* named, const tersum_named_call_t* call, void* stream,
+                              tersum_work_t** work) {
+  return start_named(named, work, [&](const tersum::NamedCalls& calls) {
+    return calls.start(call_of(required(call, "call"), static_cast<std::size_t>(calls.size())),
+                       tersum::Stream{stream});
+  });
+}
+
 int tersum_named_join(tersum_named_t* named, int everything, tersum_work_t** work) {
   return start_named(named, work,
                      [&](const tersum::NamedCalls& calls) { return calls.join(everything != 0); });
@@ -100,7 +108,7 @@ int tersum_named_set_match_timeout(tersum_named_t* named, int64_t timeout_ms) {
 
 int tersum_named_result(const tersum_work_t* work, size_t tensor, void** data, size_t* rows) {
   return guarded([&] {
-    const tersum::NamedResult& result = result_of(work);
+    const tersum::NamedResult& result = named_work_of(work).result();
     if (tensor >= result.data.size())
       throw tersum::Error(tersum::Code::InvalidArgument,
                           "this call has made memory for " + std::to_string(result.data.size()) +
@@ -110,8 +118,12 @@ int tersum_named_result(const tersum_work_t* work, size_t tensor, void** data, s
   });
 }
 
+int tersum_named_take_result(const tersum_work_t* work, size_t tensor, void* to, void* stream) {
+  return guarded([&] { named_work_of(work).take_result(tensor, to, tersum::Stream{stream}); });
+}
+
 int tersum_named_last_joined(const tersum_work_t* work, int* rank) {
-  return guarded([&] { required(rank, "rank") = result_of(work).last_joined; });
+  return guarded([&] { required(rank, "rank") = named_work_of(work).result().last_joined; });
 }
 
 int tersum_named_sent_bytes(const tersum_named_t* named, uint64_t* bytes) {

@@ -24,6 +24,22 @@ const NamedResult& NamedWork::result() const {
   return named_->result;
 }
 
+void NamedWork::take_result(std::size_t tensor, void* to, Stream stream) const try {
+  const NamedResult& made = result();
+  if (tensor >= named_->device_bytes.size())
+    throw Error(Code::InvalidArgument,
+                "this call has made GPU memory for " + std::to_string(named_->device_bytes.size()) +
+                    " results: there is no number " + std::to_string(tensor));
+  const std::size_t bytes = named_->device_bytes[tensor];
+  if (!made.data[tensor]) throw Error(Code::InvalidState, "this result has been taken already");
+  if (bytes > 0 && to == nullptr)
+    throw Error(Code::InvalidArgument, "take_result: the target is null");
+  if (bytes > 0) runtime::copy_named_result(to, made.data[tensor], bytes, stream);
+  named_->result.data[tensor] = nullptr;
+} catch (...) {
+  rethrow_as_error("take_result");
+}
+
 NamedCalls::NamedCalls(const Communicator& communicator) try {
   if (!communicator.valid())
     throw Error(Code::InvalidState, "named calls need a connected communicator");
@@ -40,6 +56,12 @@ NamedCalls::NamedCalls(const Communicator& communicator) try {
 
 NamedWork NamedCalls::start(NamedCall call) const try {
   return NamedWork(usable(state_).start(std::move(call)));
+} catch (...) {
+  rethrow_as_error("a named call");
+}
+
+NamedWork NamedCalls::start(NamedCall call, Stream stream) const try {
+  return NamedWork(usable(state_).start(std::move(call), stream));
 } catch (...) {
   rethrow_as_error("a named call");
 }

@@ -4,6 +4,7 @@
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/momentum/arrays.hpp"
+#include "src/named/named_device.hpp"
 #include "src/sync/model_memory.hpp"
 
 namespace tersum::runtime {
@@ -76,6 +77,15 @@ std::shared_ptr<std::byte> allocate_on_device(std::size_t /*bytes*/) {
 }
 
 void copy_in_stream(void*, const void*, std::size_t /*bytes*/, Stream, bool /*waits*/) {
+  refuse_device_memory();
+}
+
+std::shared_ptr<NamedDevice> open_named_device(const std::shared_ptr<Session>&,
+                                               std::shared_ptr<Group>, Stream) {
+  refuse_device_memory();
+}
+
+void copy_named_result(void*, std::shared_ptr<void>, std::size_t /*bytes*/, Stream) {
   refuse_device_memory();
 }
 

@@ -268,7 +268,7 @@ void Coordinator::release(scheduler::SliceId id) {
 bool Coordinator::fits(const Call& first, const Call& call) const {
   const Terms &a = first.terms(), &b = call.terms();
   if (a.kind != NamedKind::AllReduce || b.kind != a.kind || a.op != b.op ||
-      a.pre_scale != b.pre_scale || a.post_scale != b.post_scale)
+      a.pre_scale != b.pre_scale || a.post_scale != b.post_scale || a.on_device != b.on_device)
     return false;
   for (std::size_t m = 0; m < members_.size(); ++m)
     if (first.is_absent(m) != call.is_absent(m)) return false;

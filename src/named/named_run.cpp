@@ -19,9 +19,35 @@ std::shared_ptr<void> make_memory(std::size_t bytes) {
   return {memory, std::free};
 }
 
-bool makes_results(NamedKind kind) {
-  return kind == NamedKind::AllGather || kind == NamedKind::AllToAll ||
-         kind == NamedKind::ReduceScatter;
+/// A compressed sum of GPU memory. The CPU does it, on a copy.
+struct SumOfCopy {
+  SumOfCopy(const runtime::NamedRun& run, int rank)
+      : copy(run, rank, [this](std::size_t bytes) {
+          return static_cast<std::byte*>(memory.emplace_back(make_memory(bytes)).get());
+        }) {}
+
+  /// Lets the sum begin, or fail. Only the first time counts.
+  void release(const Status& status) {
+    if (sum) std::exchange(sum, nullptr)->on_ready(status);
+  }
+
+  runtime::Task<> carry(runtime::Operation& op, runtime::NamedDevice& device) {
+    runtime::Task<> loaded = copy.load(op, device);
+    co_await loaded;
+    release(Status::ok());
+    co_await summed.in(op);
+    runtime::Task<> stored = copy.store(op, device);
+    co_await stored;
+  }
+
+  std::vector<std::shared_ptr<void>> memory;
+  const runtime::HostCopy copy;
+  std::shared_ptr<runtime::CompressedSum> sum;
+  runtime::ExternalEvent summed;
+};
+
+runtime::Task<> do_nothing(runtime::Operation& /*op*/) {
+  co_return;
 }
 
 }  // namespace
@@ -84,14 +110,11 @@ NamedState::Ordered NamedState::read_ordered(LetterReader& letter) {
 void NamedState::make_results(Ordered& call) {
   NamedResult& result = call.pending->work->result;
   result.rows = call.rows;
-  const auto own = static_cast<std::size_t>(group_->rank());
   for (std::size_t t = 0; t < call.rows.size(); ++t) {
-    const std::vector<std::size_t>& rows = call.rows[t];
-    const TensorTerms& terms = call.terms.tensors[t];
-    const std::size_t count = call.terms.kind == NamedKind::ReduceScatter
-                                  ? rows[own]
-                                  : std::accumulate(rows.begin(), rows.end(), std::size_t{0});
-    result.data.push_back(make_memory(count * terms.row_elements() * element_bytes(terms.dtype)));
+    const std::size_t bytes =
+        result_bytes(call.terms.kind, call.terms.tensors[t], call.rows[t], group_->rank());
+    result.data.push_back(call.terms.on_device ? device_->allocate(bytes) : make_memory(bytes));
+    if (call.terms.on_device) call.pending->work->device_bytes.push_back(bytes);
     call.pending->tensors[t].output = result.data.back().get();
   }
 }
@@ -140,21 +163,54 @@ void NamedState::start(Planned planned, std::shared_ptr<void> whole) {
                  whole = std::move(whole)](const Status& status) {
     for (const PendingCall& call : calls) self->end_part(call, status);
   };
-  if (planned.run.pieces.front().terms.is_compressed) {
-    const auto sum = std::make_shared<runtime::CompressedSum>(
-        *communicator_->session, group_,
-        compressed_call(planned.run, draws_++,
-                        communicator_->session->timeout_of(*communicator_->group)),
-        sums_);
-    sum->trace_label = label;
-    sum->on_end = std::move(on_end);
-    return sum->start();
-  }
+  if (planned.run.pieces.front().terms.is_compressed)
+    return start_compressed(std::move(planned.run), label, std::move(on_end));
   const auto signature = signature_of(planned.run);
+  const auto device = planned.run.call.on_device && !planned.run.is_absent ? device_ : nullptr;
+  auto body = [run = std::move(planned.run), device](runtime::Operation& op) {
+    return device ? run_on_device(op, run, *device) : run_named(op, run);
+  };
+  start_operation(signature, label, std::move(body), std::move(on_end));
+}
+
+/// On a GPU, an operation beside the sum carries the tensor to host memory and back.
+void NamedState::start_compressed(runtime::NamedRun run, const std::string& label,
+                                  EndOfRun on_end) {
+  const Session& session = *communicator_->session;
+  const auto staged = run.call.on_device && !run.is_absent
+                          ? std::make_shared<SumOfCopy>(run, group_->rank())
+                          : nullptr;
+  const auto sum = std::make_shared<runtime::CompressedSum>(
+      session, group_,
+      compressed_call(staged ? staged->copy.run() : run, draws_++,
+                      session.timeout_of(*communicator_->group)),
+      sums_);
+  sum->trace_label = label;
+  if (!staged) {
+    sum->on_end = std::move(on_end);
+    sum->start();
+    // All ranks number their operations alike.
+    if (run.call.on_device) start_operation(signature_of(run), label, do_nothing, {});
+    return;
+  }
+  staged->sum = sum;
+  sum->wait_for_input();
+  sum->on_end = [staged](const Status& status) { staged->summed.happen(status); };
+  sum->start();
+  start_operation(
+      signature_of(run), label,
+      [staged, device = device_](runtime::Operation& op) { return staged->carry(op, *device); },
+      [staged, on_end = std::move(on_end)](const Status& status) {
+        staged->release(status);
+        on_end(status);
+      });
+}
+
+void NamedState::start_operation(const runtime::Signature& signature, const std::string& label,
+                                 runtime::Operation::Body body, EndOfRun on_end) {
   auto operation = std::make_shared<runtime::Operation>(
       engine(), group_, signature, std::make_shared<WorkState>(),
-      communicator_->session->timeout_of(*communicator_->group),
-      [run = std::move(planned.run)](runtime::Operation& op) { return run_named(op, run); });
+      communicator_->session->timeout_of(*communicator_->group), std::move(body));
   operation->trace_label = label;
   operation->on_end = std::move(on_end);
   engine().start(std::move(operation));

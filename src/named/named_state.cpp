@@ -93,13 +93,14 @@ std::shared_ptr<NamedState> NamedState::open(
   static_cast<NamedGroup&>(*state->group_).owner_ = state;
   session.run_on_engine([&] { session.engine().add_group(state->group_); });
   // Letters find all groups open.
-  runtime::split_group(session, communicator->group, -1, 0);
+  state->set_up_ = runtime::split_group(session, communicator->group, 0, 0);
+  session.run_on_engine([&] { session.engine().add_group(state->set_up_); });
   return state;
 }
 
 // ---- any thread ----
 
-std::shared_ptr<NamedWorkState> NamedState::start(NamedCall given) {
+std::shared_ptr<NamedWorkState> NamedState::start(NamedCall given, std::optional<Stream> stream) {
   auto call = std::make_shared<Pending>();
   call->terms = terms_of(given, group_->rank(), group_->size());
   if (Terms& terms = call->terms; given.compressor.empty() && is_sum(terms)) {
@@ -113,7 +114,39 @@ std::shared_ptr<NamedWorkState> NamedState::start(NamedCall given) {
     }
   }
   call->tensors = std::move(given.tensors);
+  if (stream && !call->tensors.empty()) wait_for_stream(call, *stream);
   return hand_over(std::move(call));
+}
+
+/// The coordinator hears of a call only when its tensors are there. So no run waits for a stream,
+/// which might itself wait for a later run.
+void NamedState::wait_for_stream(const PendingCall& call, Stream stream) {
+  {
+    const std::lock_guard lock(device_mutex_);
+    if (!device_) {
+      runtime::Engine::require_may_block("the first named call on GPU memory");
+      device_ = runtime::open_named_device(communicator_->session, set_up_, stream);
+    }
+  }
+  Terms& terms = call->terms;
+  const std::string name = std::string(to_string(terms.kind)) + " \"" + terms.name + "\"";
+  for (std::size_t t = 0; t < terms.tensors.size(); ++t) {
+    if (terms.tensors[t].elements() == 0) continue;
+    if (terms.kind != NamedKind::Broadcast || terms.root == group_->rank())
+      device_->check_memory(call->tensors[t].input, name);
+    if (!makes_results(terms.kind)) device_->check_memory(call->tensors[t].output, name);
+  }
+  terms.on_device = true;
+  call->is_ready = false;
+  device_->when_reached(stream, [weak = weak_from_this(), call](const Status& status) {
+    const auto self = weak.lock();
+    if (!self || !self->communicator_->session->usable()) return;
+    call->is_ready = status.is_ok();
+    self->engine().submit(runtime::make_command([self, status] {
+      if (!status.is_ok()) self->guarded([&] { throw Error(status); });
+      self->flush();
+    }));
+  });
 }
 
 std::shared_ptr<NamedWorkState> NamedState::join(bool everything) {
@@ -139,7 +172,7 @@ std::shared_ptr<NamedWorkState> NamedState::hand_over(PendingCall call) {
           std::string(to_string(call->terms.kind)) + " \"" + call->terms.name +
               "\": a call of this name is pending on this rank: wait for it, or give the new "
               "one another name");
-    first = inbox_.empty();
+    first = !std::exchange(will_flush_, true);
     inbox_.push_back(std::move(call));
   }
   if (first) engine().submit(runtime::make_command([self = shared_from_this()] { self->flush(); }));
@@ -165,18 +198,28 @@ void NamedState::close() noexcept {
     }
     fail_all(Status(Code::Aborted, "the named calls have been given up on this rank"));
     engine().remove_group(group_->id(), "has ended its named calls");
+    engine().remove_group(set_up_->id(), "has ended its named calls");
   });
 }
 
 // ---- to the coordinator ----
 
-/// Everything that has been started since the last time goes in one letter.
-void NamedState::flush() {
-  std::vector<PendingCall> calls;
-  {
-    const std::lock_guard lock(mutex_);
-    calls.swap(inbox_);
+/// A call stays in the inbox until its stream has come to it, and a join until all others have left.
+std::vector<NamedState::PendingCall> NamedState::take_ready() {
+  std::vector<PendingCall> ready, waiting;
+  const std::lock_guard lock(mutex_);
+  will_flush_ = false;
+  for (PendingCall& call : inbox_) {
+    const bool waits = failure_.is_ok() && (call->is_join ? !waiting.empty() : !call->is_ready);
+    (waits ? waiting : ready).push_back(std::move(call));
   }
+  inbox_.swap(waiting);
+  return ready;
+}
+
+/// Everything that has become ready since the last time goes in one letter.
+void NamedState::flush() {
+  const std::vector<PendingCall> calls = take_ready();
   for (std::size_t i = 0; i < calls.size(); ++i) engine().stalls().begin_wait();
   if (!failure_.is_ok())
     for (const PendingCall& call : calls) finish(call, failure_);

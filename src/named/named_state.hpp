@@ -1,17 +1,20 @@
 // A member's side of named calls: what its threads have started, and how it follows the coordinator.
 #pragma once
 
+#include <atomic>
 #include <chrono>
 #include <cstdint>
 #include <list>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <unordered_map>
 #include <unordered_set>
 #include <vector>
 
 #include "src/named/coordinator.hpp"
+#include "src/named/named_device.hpp"
 #include "src/named/run.hpp"
 #include "src/session/session.hpp"
 #include "src/sums/compressed_sum.hpp"
@@ -23,6 +26,7 @@ namespace tersum {
 class NamedWorkState : public WorkState {
  public:
   NamedResult result;  ///< written before it completes
+  std::vector<std::size_t> device_bytes;  ///< of each of its data, if these are on a GPU
 };
 
 /// What is public may be called by any thread; all else belongs to the engine's.
@@ -31,7 +35,8 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   /// All ranks call it; blocks.
   static std::shared_ptr<NamedState> open(const std::shared_ptr<CommunicatorState>& communicator);
 
-  std::shared_ptr<NamedWorkState> start(NamedCall call);
+  /// With a stream, the tensors are on a GPU.
+  std::shared_ptr<NamedWorkState> start(NamedCall call, std::optional<Stream> stream = {});
   std::shared_ptr<NamedWorkState> join(bool everything);
   void set_match_timeout(std::chrono::milliseconds timeout);
   std::uint64_t sent_bytes() const noexcept { return group_->sent_bytes.load(); }
@@ -47,10 +52,12 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
     std::vector<NamedTensor> tensors;
     std::shared_ptr<NamedWorkState> work = std::make_shared<NamedWorkState>();
     bool is_join = false, everything = false;
+    std::atomic<bool> is_ready = true;  ///< its stream has come to it
     std::size_t runs = 0;  ///< operations that have not ended
     Status failure;
   };
   using PendingCall = std::shared_ptr<Pending>;
+  using EndOfRun = std::function<void(const Status&)>;
   /// A call's number, and what the coordinator knows of it.
   struct Number {
     Terms terms;
@@ -72,8 +79,10 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   NamedState(std::shared_ptr<CommunicatorState> communicator, const runtime::Group& group);
   runtime::Engine& engine() const noexcept { return communicator_->session->engine(); }
   std::shared_ptr<NamedWorkState> hand_over(PendingCall call);
+  void wait_for_stream(const PendingCall& call, Stream stream);
 
   // To the coordinator.
+  std::vector<PendingCall> take_ready();
   void flush();
   std::uint32_t number_of(const PendingCall& call, bool& is_known);
   void tell(std::string letter);
@@ -89,6 +98,9 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
   void make_results(Ordered& call);
   std::vector<Planned> plan(const std::vector<Ordered>& calls) const;
   void start(Planned planned, std::shared_ptr<void> whole);
+  void start_compressed(runtime::NamedRun run, const std::string& label, EndOfRun on_end);
+  void start_operation(const runtime::Signature& signature, const std::string& label,
+                       runtime::Operation::Body body, EndOfRun on_end);
   void end_part(const PendingCall& call, const Status& status);
   PendingCall take(std::uint64_t number);
   template <class Function>
@@ -98,11 +110,15 @@ class NamedState : public std::enable_shared_from_this<NamedState> {
 
   const std::shared_ptr<CommunicatorState> communicator_;
   const std::shared_ptr<runtime::Group> group_;
+  std::shared_ptr<runtime::Group> set_up_;  ///< in which the ranks connect their GPUs
+
+  std::mutex device_mutex_;
+  std::shared_ptr<runtime::NamedDevice> device_;  ///< set once, before its first call is handed over
 
   std::mutex mutex_;
   std::vector<PendingCall> inbox_;         // guarded by mutex_, as all to the blank line
   std::unordered_set<std::string> names_;  // of calls that have not ended
-  bool has_joined_ = false;
+  bool has_joined_ = false, will_flush_ = false;
 
   std::vector<Number> numbers_;
   std::unordered_map<std::string, std::uint32_t> by_name_;

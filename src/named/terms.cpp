@@ -73,6 +73,10 @@ const std::vector<Aspect>& aspects() {
       {"post_scale", [](const Terms& terms) { return scale_text(terms.post_scale); }},
       {"the compressor",
        [](const Terms& terms) { return terms.compressor.empty() ? "none" : terms.compressor; }},
+      {"the call",
+       [](const Terms& terms) {
+         return terms.on_device ? "for tensors on a GPU" : "for tensors in host memory";
+       }},
       {"the remark", [](const Terms& terms) { return "\"" + terms.remark + "\""; }},
   };
   return all;
@@ -103,7 +107,7 @@ bool agree(const Terms& a, const Terms& b) {
   };
   return a.kind == b.kind && a.op == b.op && a.root == b.root && a.pre_scale == b.pre_scale &&
          a.post_scale == b.post_scale && a.remark == b.remark && a.compressor == b.compressor &&
-         std::ranges::equal(a.tensors, b.tensors, same_shape);
+         a.on_device == b.on_device && std::ranges::equal(a.tensors, b.tensors, same_shape);
 }
 
 void check_reduction(const NamedCall& call, DType dtype,
@@ -150,7 +154,7 @@ void check_tensor(const NamedCall& call, const NamedTensor& tensor, bool is_root
   const std::size_t element = element_bytes(tensor.dtype);
   if (element == 0) refuse("unknown dtype " + std::to_string(static_cast<int>(tensor.dtype)));
   if (tensor.shape.size() > kMostDimensions) refuse("a tensor has too many dimensions");
-  const bool splits = is_ragged(call.kind) || call.kind == NamedKind::ReduceScatter;
+  const bool splits = makes_results(call.kind);
   if (splits && tensor.shape.empty())
     refuse("a tensor without dimensions has no rows: give it one");
   if (!is_possible(tensor.shape)) refuse("a tensor has more elements than any memory");
@@ -185,6 +189,18 @@ void take_compressor(const NamedCall& call, Terms& terms,
 bool is_sum(const Terms& terms) noexcept {
   return (terms.kind == NamedKind::AllReduce || terms.kind == NamedKind::ReduceScatter) &&
          (terms.op == ReduceOp::Sum || terms.op == ReduceOp::Average);
+}
+
+bool makes_results(NamedKind kind) noexcept {
+  return is_ragged(kind) || kind == NamedKind::ReduceScatter;
+}
+
+std::size_t result_bytes(NamedKind kind, const TensorTerms& tensor,
+                         const std::vector<std::size_t>& rows, int rank) {
+  if (!makes_results(kind)) return tensor.bytes();
+  const std::size_t count = is_ragged(kind) ? std::reduce(rows.begin(), rows.end())
+                                            : rows[static_cast<std::size_t>(rank)];
+  return count * tensor.row_elements() * element_bytes(tensor.dtype);
 }
 
 std::size_t TensorTerms::elements() const {
@@ -243,6 +259,7 @@ void write(LetterWriter& letter, const Terms& terms) {
   letter.text(terms.name);
   letter.text(terms.remark);
   letter.text(terms.compressor);
+  letter.number(terms.on_device ? 1 : 0);
   letter.number(static_cast<std::uint64_t>(terms.kind));
   letter.number(static_cast<std::uint64_t>(terms.op));
   letter.number(static_cast<std::uint64_t>(terms.root));
@@ -265,6 +282,7 @@ Terms read_terms(LetterReader& letter, int size) {
   terms.name = letter.text();
   terms.remark = letter.text();
   terms.compressor = letter.text();
+  terms.on_device = letter.below(2) == 1;
   terms.kind = static_cast<NamedKind>(letter.below(kKinds));
   terms.op = static_cast<ReduceOp>(letter.below(kReduceOpCount));
   terms.root = static_cast<int>(letter.below(static_cast<std::uint64_t>(size)));

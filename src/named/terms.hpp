@@ -34,6 +34,7 @@ struct Terms {
   int priority = 0;
   std::string remark;
   std::string compressor;  ///< with all its parameters; empty if no tensor is compressed
+  bool on_device = false;  ///< its tensors are in GPU memory
 
   std::size_t bytes() const;
 
@@ -42,6 +43,13 @@ struct Terms {
 
 /// Returns whether a compressor can serve the call.
 bool is_sum(const Terms& terms) noexcept;
+
+/// Returns whether the library makes the memory for results of this kind.
+bool makes_results(NamedKind kind) noexcept;
+
+/// The bytes that `rank` gets for a tensor. `rows` are those that read_rows() gives for it.
+std::size_t result_bytes(NamedKind kind, const TensorTerms& tensor,
+                         const std::vector<std::size_t>& rows, int rank);
 
 /// "all_reduce".
 std::string_view to_string(NamedKind kind) noexcept;

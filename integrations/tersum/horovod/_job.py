@@ -27,6 +27,7 @@ class _Set:
     def __init__(self, number, ranks, communicator):
         self.number, self.ranks = number, ranks
         self.communicator = communicator
+        self.device = None  # on which PyTorch's GPU tensors are exchanged
         self.unnamed = collections.Counter()
         self._handle = ctypes.c_void_p()
         if communicator is not None:
@@ -35,9 +36,9 @@ class _Set:
                 watcher(number, self)
 
     def start(self, kind, name, tensors=None, op="sum", root=0, scales=(1.0, 1.0), splits=None, remark="", keep=(),
-              priority=0, compressor="none"):
+              priority=0, compressor="none", stream=None):
         """The Work of a call that meets those of the same name. The program's own sums pass compressor="", with which
-        TERSUM_SUM_COMPRESSOR decides."""
+        TERSUM_SUM_COMPRESSOR decides. Tensors on a GPU come with the handle of their stream."""
         call = NamedCall(size=ctypes.sizeof(NamedCall), name=name.encode(), kind=NAMED_KINDS[kind], op=OPERATORS[op],
                          root=root, pre_scale=scales[0], post_scale=scales[1], remark=remark.encode(),
                          priority=priority, compressor=compressor.encode())
@@ -51,7 +52,10 @@ class _Set:
             counts = (ctypes.c_size_t * len(splits))(*splits)
             call.splits = ctypes.addressof(counts)
         handle = ctypes.c_void_p()
-        _library.call("named_start", self._handle, ctypes.byref(call), ctypes.byref(handle))
+        if stream is None:
+            _library.call("named_start", self._handle, ctypes.byref(call), ctypes.byref(handle))
+        else:
+            _library.call("named_start_on_gpu", self._handle, ctypes.byref(call), stream, ctypes.byref(handle))
         return Work(handle, None, keep)
 
     def join(self):
@@ -64,6 +68,10 @@ class _Set:
         rows, data = (ctypes.c_size_t * len(self.ranks))(), ctypes.c_void_p()
         _library.call("named_result", work._handle, index, ctypes.byref(data), rows)
         return data.value, list(rows)
+
+    def take_result(self, work, index, address, stream):
+        """Lets a stream of the current GPU move such a result to an address."""
+        _library.call("named_take_result", work._handle, index, address, stream)
 
     def leave(self):
         """Calls that wait for this rank fail."""

@@ -63,10 +63,13 @@ class Doubling(hvd.compression.Compressor):
         return tensor / 2
 
 
-def test_a_compressor_of_the_user_goes_through_the_host_and_is_counted(job, device):
-    for (weights, counters), _ in run(job, here_and_on_the_cpu, {"compression": Doubling}):
+@pytest.mark.parametrize("hosts", ["aa", "ab"])
+def test_a_compressor_of_the_user_goes_through_the_host_only_between_hosts(job, device, hosts):
+    options = {"compression": Doubling}
+    for (weights, counters), _ in run(job, here_and_on_the_cpu, options, hosts=hosts):
         torch.testing.assert_close(weights, by_hand([[0, 1]] * 3, 2))
-        assert counters["host_copy_bytes"] == (0 if device == "cpu" else 3 * 4 * ELEMENTS)
+        stays = device == "cpu" or hosts == "aa"
+        assert counters["host_copy_bytes"] == (0 if stays else 3 * 4 * ELEMENTS)
 
 
 def test_adasum_gives_the_bits_of_the_cpu(job):

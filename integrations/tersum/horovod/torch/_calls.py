@@ -2,6 +2,7 @@
 
 import ctypes
 import itertools
+import warnings
 
 import torch
 
@@ -11,7 +12,8 @@ from tersum._library import DTYPES
 from .. import _job, _timeline
 from .._basics import guarded, wait, while_waiting
 from ..common.exceptions import HorovodInternalError
-from ..._devices import check_device
+from ..._devices import (check_device, current_stream, handle_of, is_capturing, keep_for_current_stream, on_device,
+                         release_cached_memory)
 
 _DTYPES = {getattr(torch, name): number for name, number in DTYPES.items() if hasattr(torch, name)}
 
@@ -92,25 +94,52 @@ def start(kind, operation, name, process_set, tensors, outputs=None, result=tupl
     many rows come, and each is a pair with the rows from each rank. `result`: what synchronize() makes of them."""
     members = _job.process_set(process_set)
     check(tensors)
-    on_gpu = not tensors[0].is_cpu
-    sources = [tensor.detach().cpu() if on_gpu else tensor for tensor in tensors]
-    targets = sources if outputs is not None and on_gpu else outputs  # a copy can take the result, too
     full_name = name_of(members, operation, name)
-    described = _job.Tensors([tensor.data_ptr() for tensor in sources],
-                             [tensor.data_ptr() for tensor in targets] if targets else [None] * len(sources),
-                             [_DTYPES[tensor.dtype] for tensor in sources], [tuple(tensor.shape) for tensor in sources])
-    work = guarded(members.start, kind, full_name, described, remark="tensors on a GPU" if on_gpu else "",
-                   keep=(sources, targets), **options)
+    call = members, kind, full_name, tensors, outputs, options
+    if tensors[0].is_cpu:
+        work, targets = guarded(_start_on, tensors[0].device, *call)
+    else:
+        work, targets = guarded(_start_for_gpu, tensors[0].device, *call)
     _timeline.record(full_name, operation, work)
 
     def finish():
         if outputs is None:
             return result([_take(members, work, i, tensor, kind) for i, tensor in enumerate(tensors)])
-        if on_gpu:
-            for output, target in zip(outputs, targets):
+        for output, target in zip(outputs, targets):
+            if output is not target:
+                keep_for_current_stream([target])
                 output.detach().copy_(target)
         return result(outputs)
     return add_handle(Call(members, work, finish))
+
+
+def _start_for_gpu(device, members, *call):
+    """A process set makes such calls on the GPU of its first one, or on the CPU if the library has no code for that."""
+    if members.device is not None or is_capturing():
+        return _start_on(members.device or device, members, *call)
+    release_cached_memory(device)
+    members.device = device
+    try:
+        return _start_on(device, members, *call)
+    except tersum.Error as error:
+        if error.code != "Unsupported":
+            raise
+        warnings.warn(f"tensors on GPUs go through host memory: {error}", stacklevel=2)
+    members.device = torch.device("cpu")
+    return _start_on(members.device, members, *call)
+
+
+def _start_on(device, members, kind, name, tensors, outputs, options):
+    """Returns the Work, and the tensors that get the results. Those that are not on `device` are copied there."""
+    sources = [tensor if tensor.device == device else tensor.detach().to(device) for tensor in tensors]
+    # A copy can take the result, too.
+    targets = outputs and [output if output.device == device else source for output, source in zip(outputs, sources)]
+    described = _job.Tensors([tensor.data_ptr() for tensor in sources],
+                             [tensor.data_ptr() for tensor in targets] if targets else [None] * len(sources),
+                             [_DTYPES[tensor.dtype] for tensor in sources], [tuple(tensor.shape) for tensor in sources])
+    with on_device(device):
+        stream = handle_of(current_stream(device))
+        return members.start(kind, name, described, stream=stream, keep=(sources, targets), **options), targets
 
 
 class _Memory:
@@ -121,12 +150,16 @@ class _Memory:
 
 
 def _take(members, work, index, tensor, kind):
-    """A new tensor in the memory that the library has made, and the rows in it from each rank."""
+    """A new tensor with a result that the library has made memory for, and the rows in it from each rank."""
     address, rows = members.result(work, index)
     count = rows[members.communicator.rank] if kind == "reduce_scatter" else sum(rows)
     shape = (count, *tensor.shape[1:])
     size = tensor.element_size() * torch.Size(shape).numel()
-    if size == 0:
+    if not tensor.is_cpu and members.device.type != "cpu":
+        with on_device(members.device):
+            result = torch.empty(shape, dtype=tensor.dtype, device=members.device)
+            members.take_result(work, index, result.data_ptr(), handle_of(current_stream(members.device)))
+    elif size == 0:
         result = torch.empty(shape, dtype=tensor.dtype)
     else:
         memory = (ctypes.c_char * size).from_address(address)

@@ -14,10 +14,11 @@ import tersum
 from tersum._tensors import StandIns, release, writable
 
 from ... import _devices
+from .. import _job
 from ._exchanges import Exchanges
 from ._replicas import Replicas
 from .compression import FP16Compressor, NoneCompressor, Spec
-from .mpi_ops import Average, Sum
+from .mpi_ops import Adasum, Average, Sum
 
 Group = tuple[torch.Tensor, ...]
 
@@ -130,14 +131,21 @@ class ReducerState:
             self._has_gpu_code = False
             self.exchanges.close()
 
-    def count(self, tensor: torch.Tensor, times: float) -> None:
+    def count(self, tensor: torch.Tensor, times: float, has_all_ranks: bool) -> None:
         """Adds `times` times the bytes of `tensor` to sent_bytes, for a Horovod collective.
 
-        For a tensor on a GPU it also adds the bytes once to host_copy_bytes.
+        If that takes a GPU's tensor through host memory, it also adds the bytes once to
+        host_copy_bytes. `has_all_ranks` is False while a rank is in hvd.join().
         """
         size = tensor.numel() * tensor.element_size()
         self._counters["sent_bytes"] += round(times * size)
-        self._counters["host_copy_bytes"] += 0 if tensor.is_cpu else size
+        if tensor.is_cpu:
+            return
+        job, members = _job.job(), _job.process_set(self.process_set)
+        is_one_host = all(job.hosts[rank] == job.hosts[job.rank] for rank in members.ranks)
+        stays = is_one_host and has_all_ranks and self.op != Adasum
+        if not stays or members.device == torch.device("cpu"):
+            self._counters["host_copy_bytes"] += size
 
     def count_step(self, parameters: list[torch.Tensor], ranks: int) -> None:
         """Counts a step, and adds to dense_bytes what it would have sent without compression.

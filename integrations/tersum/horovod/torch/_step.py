@@ -102,6 +102,7 @@ class Step:
         self._opening: _FlagSum | None = None
         self._census: _FlagSum | None = None
         self._is_opened = False
+        self._has_all_ranks = True  # until the census says that one is in hvd.join()
         self._digests: int | None = None
         self._exchanged = {p for p in self._parameters if reducer.takes_exchange(p)}
         if self._exchanged:
@@ -255,14 +256,13 @@ class Step:
             reducer.process_set,
             priority=reducer.order[group[0]],
         )
-        for tensor in tensors:
-            reducer.count(tensor, 2 * (self._size - 1) / self._size)
         self._sent.update(group)
 
         def finish() -> None:
             """Blocks until the all-reduce is done, and records the group's results."""
             _calls.synchronize(handle)
-            for parameter in group:
+            for parameter, tensor in zip(group, tensors):
+                reducer.count(tensor, 2 * (self._size - 1) / self._size, self._has_all_ranks)
                 self._unpack(parameter)
 
         self._calls.append(finish)
@@ -285,7 +285,7 @@ class Step:
         name = reducer.call_name(parameter, self.key)
         finish = sparse_allreduce_async(gradient, name, reducer.op, reducer.process_set)
         for tensor in gradient.indices(), gradient.values():
-            reducer.count(tensor, self._size - 1)
+            reducer.count(tensor, self._size - 1, self._has_all_ranks)
         self._calls.append(lambda: self._results.update({parameter: finish()}))
 
     # ---- the end ----
@@ -316,8 +316,8 @@ class Step:
         census = dict(zip(self._parameters, self._census.wait()))
         sparse = [p for p, row in census.items() if row[1] and not row[0]]
         sparse_dims = self._sparse_dims(sparse)
-        all_here = census[self._parameters[0]][3] == self._size
-        gathered = set(sparse) if all_here and not reducer.sparse_as_dense else set()
+        self._has_all_ranks = census[self._parameters[0]][3] == self._size
+        gathered = set(sparse) if self._has_all_ranks and not reducer.sparse_as_dense else set()
         dense = {p for p, row in census.items() if row[0] or row[1]} - gathered
         reducer.gathered = (reducer.gathered | gathered) - dense
         members = self._members(census, dense, opening)
