@@ -10,8 +10,9 @@ Each step has a time limit and a log. quick.md in the directory is written anew 
 All of it takes longer than one run. A later run with the same directory leaves out the stages that
 have passed, and --only chooses parts.
 
-It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate, peft,
-deepspeed, torchvision and keras in python3. The times suit 16 cores. With fewer, give --minutes.
+It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate,
+peft, deepspeed, torchvision and keras in python3. The times suit 16 cores.
+With fewer, give --minutes.
 """
 
 from __future__ import annotations

@@ -97,10 +97,10 @@ void NamedGpu::check_memory(const void* data, const std::string& name) const {
   if (attributes.type != cudaMemoryTypeDevice)
     throw Error(Code::InvalidArgument, name + ": a tensor is in host memory: give no stream");
   if (attributes.device != stream_.device())
-    throw Error(Code::InvalidArgument,
-                name + ": a tensor is on GPU " + std::to_string(attributes.device) +
-                    ", but the first call was on GPU " + std::to_string(stream_.device()) +
-                    ": copy it there");
+    throw Error(Code::InvalidArgument, name + ": a tensor is on GPU " +
+                                           std::to_string(attributes.device) +
+                                           ", but the first call was on GPU " +
+                                           std::to_string(stream_.device()) + ": copy it there");
 }
 
 /// To map the boxes blocks until all ranks have done so. The thread of a call cannot wait for

@@ -23,7 +23,7 @@ class ResultMemory : public std::enable_shared_from_this<ResultMemory> {
 
   std::mutex mutex_;
   gpu::PieceAllocator pieces_{gpu::Place::Device};
-  std::map<std::size_t, std::vector<std::byte*>> small_;  // These are free, by their size.
+  std::map<std::size_t, std::vector<std::byte*>> small_;    // These are free, by their size.
   std::vector<std::shared_ptr<gpu::VirtualBuffer>> large_;  // These too, the oldest first.
   std::size_t large_bytes_ = 0;
 };

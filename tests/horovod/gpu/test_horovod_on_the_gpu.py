@@ -32,7 +32,8 @@ def no_copies(me):
     yield
     torch.accelerator.synchronize()
     after = torch.simgpu.ledger()
-    assert (after.to_host, after.to_device) == (before.to_host, before.to_device)
+    copied = after.to_host - before.to_host, after.to_device - before.to_device
+    assert copied == (0, 0), copied
 
 
 def keep_busy(me):

@@ -118,15 +118,16 @@ def _start_for_gpu(device, members, *call):
     if members.device is not None or is_capturing():
         return _start_on(members.device or device, members, *call)
     release_cached_memory(device)
-    members.device = device
     try:
-        return _start_on(device, members, *call)
+        started = _start_on(device, members, *call)
     except tersum.Error as error:
         if error.code != "Unsupported":
             raise
         warnings.warn(f"tensors on GPUs go through host memory: {error}", stacklevel=2)
-    members.device = torch.device("cpu")
-    return _start_on(members.device, members, *call)
+        device = torch.device("cpu")
+        started = _start_on(device, members, *call)
+    members.device = device
+    return started
 
 
 def _start_on(device, members, kind, name, tensors, outputs, options):

@@ -26,7 +26,7 @@ class _Normalize(torch.autograd.Function):
     def forward(ctx, x, weight, bias, eps, name):
         dims = [d for d in range(x.dim()) if d != 1]
         wide = x.float() if x.dtype in (torch.float16, torch.bfloat16) else x
-        own = wide.new_tensor([x.numel() / max(1, x.shape[1])])
+        own = wide.new_full((1,), x.numel() / max(1, x.shape[1]))
         count, total = _total(f"{name}.mean", own, wide.sum(dims))
         mean = total / count
         centered = wide - _per_channel(mean, x)
