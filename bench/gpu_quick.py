@@ -65,7 +65,7 @@ RIVALS = {
 }
 # The commands of bench/steps for each part, and those that make them small for a trial on CPUs.
 STEPS = {
-    "compressors": (["every_compressor.py"], ["every_compressor.py --model tiny"]),
+    "compressors": (["every_compressor.py"], ["every_compressor.py --model tiny lean topk+ef"]),
     "horovod": (
         ["horovod_gpu.py bert", "horovod_gpu.py resnet50", "horovod_gpu.py calls"],
         ["horovod_gpu.py tiny"],

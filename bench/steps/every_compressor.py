@@ -96,7 +96,8 @@ def topk_hook(residuals: dict[Any, torch.Tensor], bucket):  # type: ignore[no-un
         where, values = (part.flatten() for part in everyone.view(size, 2, -1).unbind(1))
         return flat.zero_().index_add_(0, where, values.view(torch.float32), alpha=1 / size)
 
-    return dist.all_gather_into_tensor(everyone, mine, async_op=True).get_future().then(add)
+    work: Any = dist.all_gather_into_tensor(everyone, mine, async_op=True)
+    return work.get_future().then(add)
 
 
 def step_of(way: str, draws: list[Gradients]) -> turns.Step:
