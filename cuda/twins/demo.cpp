@@ -17,11 +17,20 @@ class Demo final : public RoundsTwin {
   explicit Demo(const compressors::demo::Options& options) : options_(options) {}
 
   std::size_t arrays() const override { return 1; }
+  /// The cosines of every size of a side.
+  std::span<const std::byte> constants() const override {
+    static const std::vector<Cosines> all = [] {
+      std::vector<Cosines> tables;
+      for (std::size_t size = 0; size <= compressors::demo::kSide; ++size)
+        tables.push_back(compressors::demo::cosines_of(size));
+      return tables;
+    }();
+    return std::as_bytes(std::span(all));
+  }
   RoomSize room(std::span<const std::size_t> shape, int ranks) const override {
     const Tiles tiles(shape, options_.k);
-    const std::size_t both =
-        3 * sizeof(Cosines) + static_cast<std::size_t>(ranks) * aligned(tiles.bytes());
-    return {both + aligned(tiles.rows * tiles.columns * sizeof(float)) +
+    const std::size_t both = static_cast<std::size_t>(ranks) * aligned(tiles.bytes());
+    return {both + 3 * sizeof(Cosines) + aligned(tiles.rows * tiles.columns * sizeof(float)) +
                 aligned(tiles.entries() * kChosenBytes) + aligned(sizeof(std::uint32_t)),
             both};
   }
@@ -29,7 +38,7 @@ class Demo final : public RoundsTwin {
   Rounds exchange(DeviceContribution part) const override {
     const Tiles tiles(part.shape, options_.k);
     const DemoRoom room{tiles,
-                        send_cosines(part, tiles),
+                        pick_cosines(part, tiles),
                         part.sum.data(),
                         take<float>(part.device_room, part.sum.size()),
                         take<std::byte>(part.device_room, tiles.entries() * kChosenBytes),
@@ -58,14 +67,13 @@ class Demo final : public RoundsTwin {
   }
 
  private:
-  static const Cosines* send_cosines(DeviceContribution& part, const Tiles& tiles) {
+  static const Cosines* pick_cosines(DeviceContribution& part, const Tiles& tiles) {
     using compressors::demo::kSide;
     const std::array sizes{kSide, tiles.rows % kSide, tiles.columns % kSide};
-    const Mirror<Cosines> cosines(part, sizes.size());
+    auto* const cosines = take<Cosines>(part.device_room, sizes.size());
     for (std::size_t i = 0; i < sizes.size(); ++i)
-      cosines.host[i] = compressors::demo::cosines_of(sizes[i]);
-    cosines.send();
-    return cosines.device;
+      copy(part.stream, cosines + i, part.constants + sizes[i] * sizeof(Cosines), sizeof(Cosines));
+    return cosines;
   }
 
   compressors::demo::Options options_;

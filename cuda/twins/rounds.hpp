@@ -21,6 +21,7 @@ struct DeviceContribution : Contribution {
   tersum::Stream stream;
   Arrays arrays;
   std::span<std::byte> device_room, host_room;  ///< of RoundsTwin::room(), aligned to 16
+  const std::byte* constants = nullptr;         ///< RoundsTwin::constants() on the device
 };
 
 class RoundsTwin {
@@ -38,6 +39,8 @@ class RoundsTwin {
       std::span<const std::size_t> /*shape*/) const {
     return nullptr;
   }
+  /// Tables that are copied to the device once.
+  virtual std::span<const std::byte> constants() const { return {}; }
   virtual RoomSize room(std::span<const std::size_t> shape, int ranks) const = 0;
   /// Writes the sum and all next arrays. A round begins when the stream has done what is in it.
   virtual Rounds exchange(DeviceContribution part) const = 0;

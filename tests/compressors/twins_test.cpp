@@ -168,7 +168,7 @@ class TwinOnHost final : public compressors::RoundsMethod {
   Rounds exchange(Contribution part) const override {
     const twins::RoomSize size = twin_->room(part.shape, part.ranks);
     Bytes device(size.device, kUnwritten), host(size.host, kUnwritten);
-    twins::DeviceContribution own{part, {}, {}, device, host};
+    twins::DeviceContribution own{part, {}, {}, device, host, twin_->constants().data()};
     std::ranges::copy(part.input, part.sum.begin());
     own.input = part.sum;
     if (twin_->arrays() > 0) {

@@ -83,6 +83,16 @@ gpu::DeviceCompressorState::Form form_of(const gpu::twins::RoundsTwin& twin) {
                                    : gpu::DeviceCompressorState::kPlain;
 }
 
+gpu::DeviceBuffer copy_to_device(std::span<const std::byte> bytes, gpu::StreamView stream) {
+  gpu::DeviceBuffer buffer(bytes.size());
+  if (bytes.empty()) return buffer;
+  gpu::check(cudaMemcpyAsync(buffer.data(), bytes.data(), bytes.size(), cudaMemcpyHostToDevice,
+                             stream.get()),
+             "cudaMemcpyAsync");
+  stream.synchronize();
+  return buffer;
+}
+
 /// Calls a function once, on the engine's thread, then is gone.
 class Told final : public StreamListener {
  public:
@@ -136,6 +146,8 @@ std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& co
   auto& twin = twins_[&compressor];
   if (!twin) twin = gpu::twins::RoundsTwin::make(compressor);
   if (twin) {
+    if (!constants_.contains(&compressor))
+      constants_.emplace(&compressor, copy_to_device(twin->constants(), stream));
     auto arrays =
         std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream, form_of(*twin));
     return std::make_unique<DeviceState>(*shared_, std::move(arrays), twin->make_host_state(shape));
@@ -374,7 +386,8 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
                                        slice.stream(),
                                        state.state()->arrays_from(0),
                                        {device, own.device},
-                                       {host, own.host}}));
+                                       {host, own.host},
+                                       constants_.at(job.compressor.get()).data()}));
       device += own.device;
       host += own.host;
     }

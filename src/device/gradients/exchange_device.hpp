@@ -74,6 +74,7 @@ class ExchangeDevice final : public DeviceGradients {
   mutable std::mutex coders_mutex_;  // adopt() adds coders while slices use others
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::DeviceCompressor>> coders_;
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::RoundsTwin>> twins_;
+  std::unordered_map<const Compressor*, gpu::DeviceBuffer> constants_;  // of twins_
   gpu::PinnedBuffer nonfinite_;  // a word that kernels set; only where there are states
   std::vector<gpu::DeviceBuffer> results_;
   std::vector<gpu::PinnedBuffer> samples_;

@@ -120,7 +120,7 @@ std::uint64_t most_over_pcie(const Gradient& gradient, std::uint64_t sent, const
     chosen += float_at(gradient.dtype, result.data(), i) != 0 ? 1 : 0;
   if (!traits.fixed_size && !traits.sparse && traits.aggregation != Aggregation::Rounds)
     sent = method->max_payload_bytes(gradient.count);
-  return std::max(4 * sent, 16 * chosen) + 4096 + (traits.name == "demo" ? 98304 : 0);
+  return std::max(4 * sent, 16 * chosen) + 4096;
 }
 
 TEST(DeviceSpecTable, SaysWhereEachMethodRuns) {
