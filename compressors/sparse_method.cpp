@@ -1,5 +1,6 @@
 #include "compressors/sparse_method.hpp"
 
+#include "compressors/around_method.hpp"
 #include "compressors/text.hpp"
 
 namespace tersum::compressors {
@@ -14,6 +15,12 @@ KeepRule get_keep_rule(SpecParameters& parameters) {
                 "ratio and k both say how many elements are kept; give one of them");
   }
   return rule;
+}
+
+const SparseCoder* sparse_coder_of(const Compressor& method) {
+  const auto* const around = dynamic_cast<const AroundMethod*>(&method);
+  return around != nullptr ? sparse_coder_of(around->base())
+                           : dynamic_cast<const SparseCoder*>(&method);
 }
 
 std::string to_string(const KeepRule& rule) {

@@ -6,6 +6,7 @@
 #include <span>
 #include <string>
 
+#include "compressors/selection/sparse_coder.hpp"
 #include "compressors/wire/keep_rule.hpp"
 #include "compressors/wire/payload.hpp"
 
@@ -61,6 +62,18 @@ class SparseMethod : public Compressor {
  protected:
   SparseMethod(CompressorTraits traits, std::string spec, KeepRule rule)
       : rule_(rule), traits_(traits), spec_(std::move(spec)) {}
+
+  /// For SparseCoder::entries_in().
+  Entries read_entries(std::span<const std::byte> payload, const SliceContext& context,
+                       std::size_t count) const {
+    auto reader = method().open(payload, context, count);
+    Entries entries;
+    entries.reserve(reader.kept());
+    each(reader, [&](std::size_t index, float value) {
+      entries.push_back({static_cast<std::uint32_t>(index), value});
+    });
+    return entries;
+  }
 
   KeepRule rule_;
 

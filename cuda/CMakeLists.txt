@@ -7,6 +7,6 @@ list(FILTER sources INCLUDE REGEX "\\.cu$")
 set_source_files_properties(${sources} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # Shared maths is constexpr; kernels call it.
 target_compile_options(tersum_cuda PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:--expt-relaxed-constexpr>)
-set_source_files_properties(twins/twins.cu PROPERTIES COMPILE_OPTIONS --extended-lambda)
+set_source_files_properties(twins/twins.cu twins/sparse/kernels.cu PROPERTIES COMPILE_OPTIONS --extended-lambda)
 # 445: a type parameter that only the body of a lambda uses is no mistake.
 target_compile_options(tersum_cuda PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:-diag-suppress=445>)

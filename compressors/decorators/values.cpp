@@ -24,12 +24,13 @@ Bias joined(Bias a, Bias b) {
   return a == b ? a : Bias::Neither;
 }
 
-class WithValues final : public Compressor {
+class WithValues final : public Compressor, public SparseCoder {
  public:
   WithValues(std::shared_ptr<const Compressor> sparse, const ValueSource& source,
              std::shared_ptr<const Compressor> quantiser)
       : sparse_(std::move(sparse)),
         source_(source),
+        first_(dynamic_cast<const SparseCoder&>(*sparse_)),
         quantiser_(std::move(quantiser)),
         traits_(sparse_->traits()),
         spec_(sparse_->spec() + "|" + quantiser_->spec()) {
@@ -55,28 +56,41 @@ class WithValues final : public Compressor {
 
   std::size_t compress(std::span<const float> input, const SliceContext& context, CompressorState*,
                        std::span<std::byte> payload) const override {
-    const std::size_t most = max_payload_bytes(input.size()) - kHeaderBytes;
-    const auto body = begin_payload(traits_, 0, input.size(), most, payload);
-    std::vector<std::byte> chosen(sparse_->max_payload_bytes(input.size()));
-    chosen.resize(sparse_->compress(input, context, nullptr, chosen));
-    const auto plain = std::span<const std::byte>(chosen).subspan(kHeaderBytes);
-    const std::size_t kept = source_.value_count(plain, input.size());
+    return encode_on_host(input, input.data(), context, payload);
+  }
+
+  Rounds encode(Encoding& call) const override {
+    const std::size_t count = call.x.size(), most = max_payload_bytes(count) - kHeaderBytes;
+    const auto body = begin_payload(traits_, 0, count, most, call.payload);
+    std::vector<std::byte> room(sparse_->max_payload_bytes(count));
+    Encoding first = call;
+    first.payload = room;
+    for (Rounds rounds = first_.encode(first); rounds.next();) co_yield rounds.round();
+    const std::span<const std::byte> plain = first.payload.subspan(kHeaderBytes);
+    const std::size_t kept = source_.value_count(plain, count);
     std::vector<float> values(kept);
     const std::size_t start = source_.value_offset();
     if (kept > 0) std::memcpy(values.data(), plain.data() + start, kept * sizeof(float));
 
     store(body.data(), 0, std::uint64_t{kept});
     std::size_t bytes = sizeof(std::uint64_t);
-    bytes += quantiser_->compress(values, row(context), nullptr, body.subspan(bytes));
+    bytes += quantiser_->compress(values, row(call.context), nullptr, body.subspan(bytes));
     const auto copy = [&](std::span<const std::byte> part) {
       std::copy(part.begin(), part.end(), body.data() + bytes);
       bytes += part.size();
     };
     copy(plain.first(std::min(start, plain.size())));
     copy(plain.subspan(std::min(start + kept * sizeof(float), plain.size())));
-    begin_payload(traits_, 0, input.size(), bytes, payload);
-    return kHeaderBytes + bytes;
+    begin_payload(traits_, 0, count, bytes, call.payload);
+    call.payload = call.payload.first(kHeaderBytes + bytes);
   }
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const override {
+    return first_.entries_in(plain(payload, context, count), context, count);
+  }
+  PassLimits limits(std::size_t count) const override { return first_.limits(count); }
+  // What became 0 on the way has not been sent.
+  bool zeros_are_sent() const override { return false; }
 
   void decompress(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> output) const override {
@@ -87,14 +101,10 @@ class WithValues final : public Compressor {
     sparse_->decompress_add(plain(payload, context, accumulator.size()), context, scale,
                             accumulator);
   }
-  // What became 0 on the way has not been sent.
   void clear_sent(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> values) const override {
-    std::vector<float> sent(values.size());
-    decompress(payload, context, sent);
-    for (std::size_t i = 0; i < sent.size(); ++i) {
-      if (sent[i] != 0) values[i] = 0;
-    }
+    for (const Element& one : entries_in(payload, context, values.size()))
+      if (one.value != 0) values[one.position] = 0;
   }
 
  private:
@@ -137,6 +147,7 @@ class WithValues final : public Compressor {
 
   std::shared_ptr<const Compressor> sparse_;
   const ValueSource& source_;  // is *sparse_
+  const SparseCoder& first_;   // and so is this
   std::shared_ptr<const Compressor> quantiser_;
   CompressorTraits traits_;
   std::string spec_;

@@ -4,6 +4,7 @@
 #include <vector>
 
 #include "compressors/around_method.hpp"
+#include "compressors/selection/sparse_coder.hpp"
 #include "compressors/state/carried.hpp"
 #include "compressors/wire/payload.hpp"
 
@@ -126,6 +127,26 @@ class CodedInPieces final : public Coded, public PiecewiseMethod {
   }
 };
 
+/// On a GPU, too, the base passes over the gradient, and the code is the host's work.
+class CodedSparse final : public Coded, public SparseCoder {
+ public:
+  using Coded::Coded;
+  Rounds encode(Encoding& call) const override {
+    for (Rounds rounds = sparse().encode(call); rounds.next();) co_yield rounds.round();
+    call.payload = call.payload.first(pack(call.payload, call.x.size()));
+  }
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const override {
+    std::vector<std::byte> room;
+    return sparse().entries_in(decoded(payload, count, room), context, count);
+  }
+  PassLimits limits(std::size_t count) const override { return sparse().limits(count); }
+  bool zeros_are_sent() const override { return sparse().zeros_are_sent(); }
+
+ private:
+  const SparseCoder& sparse() const { return dynamic_cast<const SparseCoder&>(*base_); }
+};
+
 const SecondStage* stage_in(const Compressor& method) {
   const auto* around = dynamic_cast<const AroundMethod*>(&method);
   return around != nullptr ? stage_in(around->base()) : dynamic_cast<const SecondStage*>(&method);
@@ -156,6 +177,8 @@ std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compresso
   }
   if (dynamic_cast<const PiecewiseMethod*>(base.get()) != nullptr)
     return std::make_shared<CodedInPieces>(std::move(base), std::move(code), decorator);
+  if (dynamic_cast<const SparseCoder*>(base.get()) != nullptr)
+    return std::make_shared<CodedSparse>(std::move(base), std::move(code), decorator);
   return std::make_shared<Coded>(std::move(base), std::move(code), decorator);
 }
 

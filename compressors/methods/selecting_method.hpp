@@ -9,7 +9,6 @@
 #include <string>
 #include <vector>
 
-#include "compressors/methods/selection.hpp"
 #include "compressors/sparse_method.hpp"
 
 namespace tersum::compressors {
@@ -21,11 +20,16 @@ struct Selected {
     Positions positions;
     float value = 0;
   };
-  Positions exact;
+  /// The first group gets the positive ones of `chosen` as `value`, and the second the others as -value.
+  void group_by_sign(std::span<const Element> chosen, float value);
+  /// A group of these elements as their mean; 0 for none.
+  static Group as_mean(std::span<const Element> chosen);
+
+  Entries exact;
   std::array<Group, 2> groups;
 };
 
-/// Does the payload:
+/// A method that says which elements are sent. This class does the payload:
 ///
 ///   byte 16     uint32 k, the number of elements that are sent as they are
 ///   byte 20     their k values, fp32
@@ -34,9 +38,20 @@ struct Selected {
 ///   and their indices
 ///
 /// Where a gradient has infinities or NaN, these alone are sent.
-class SelectedPayload : public SparseMethod<SelectedPayload>, public ValueSource {
+class SelectingMethod : public SparseMethod<SelectingMethod>,
+                        public ValueSource,
+                        public SparseCoder {
  public:
   std::size_t max_payload_bytes(std::size_t count) const final;
+  std::size_t compress(std::span<const float> input, const SliceContext& context,
+                       CompressorState* state, std::span<std::byte> payload) const override;
+
+  Rounds encode(Encoding& call) const final;
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const final {
+    return read_entries(payload, context, count);
+  }
+  PassLimits limits(std::size_t count) const override;
 
   class Reader {
    public:
@@ -47,7 +62,7 @@ class SelectedPayload : public SparseMethod<SelectedPayload>, public ValueSource
     }
 
    private:
-    friend SelectedPayload;
+    friend SelectingMethod;
     Positions positions_;
     std::vector<float> values_;
     std::size_t read_ = 0;
@@ -69,19 +84,23 @@ class SelectedPayload : public SparseMethod<SelectedPayload>, public ValueSource
   };
 
   /// `traits`: what such methods do not have in common.
-  SelectedPayload(const CompressorTraits& traits, std::string spec, std::size_t groups,
-                  KeepRule rule)
-      : SparseMethod(with_common(traits), std::move(spec), rule), groups_(groups) {}
+  /// `terms`: the sums that select() begins with.
+  SelectingMethod(const CompressorTraits& traits, std::string spec, std::size_t groups,
+                  KeepRule rule = {}, Terms terms = {})
+      : SparseMethod(with_common(traits), std::move(spec), rule), groups_(groups), terms_(terms) {
+    terms_.add(Term::Nonfinite);
+  }
 
   /// The most elements that are sent of `count`. One in 64 can always be sent as it is.
   virtual Most most(std::size_t count) const = 0;
 
-  /// The payload of what was chosen of x.
-  std::size_t write(std::span<const float> x, const Selected& selected,
-                    std::span<std::byte> payload) const;
+  /// Chooses of call.x, which is finite and not empty. `whole` has its sums with the threshold 0.
+  virtual Rounds select(const Encoding& call, const Tally& whole, Selected& selected) const = 0;
 
-  /// What to send of x if it is not finite; else nothing.
-  Selected nonfinite(std::span<const float> x) const;
+  /// `threshold` is a guess of what `k` elements reach, and `reaching` do. Chooses these if they are
+  /// between k / 2 and 2 k, else the k largest.
+  static void choose_about(const Encoding& call, float threshold, std::size_t reaching,
+                           std::size_t k, Entries& chosen);
 
  private:
   static CompressorTraits with_common(CompressorTraits traits) {
@@ -91,22 +110,11 @@ class SelectedPayload : public SparseMethod<SelectedPayload>, public ValueSource
     return traits;
   }
   Most room(std::size_t count) const;
+  std::size_t write(std::size_t count, const Selected& selected,
+                    std::span<std::byte> payload) const;
 
   std::size_t groups_;
-};
-
-/// A method that says which elements are sent.
-class SelectingMethod : public SelectedPayload {
- public:
-  std::size_t compress(std::span<const float> input, const SliceContext& context,
-                       CompressorState* state, std::span<std::byte> payload) const final;
-
- protected:
-  SelectingMethod(CompressorTraits traits, std::string spec, std::size_t groups, KeepRule rule = {})
-      : SelectedPayload(traits, std::move(spec), groups, rule) {}
-
-  /// Chooses of x, which is finite and not empty.
-  virtual Selected select(std::span<const float> x, const SliceContext& context) const = 0;
+  Terms terms_;
 };
 
 }  // namespace tersum::compressors

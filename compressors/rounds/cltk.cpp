@@ -10,10 +10,8 @@
 #include <algorithm>
 #include <limits>
 
-#include "compressors/kernels/convert.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/rounds/entries.hpp"
-#include "compressors/rounds/method.hpp"
 #include "compressors/rounds/owners.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/wire/elias_fano.hpp"
@@ -21,25 +19,31 @@
 namespace tersum::compressors {
 namespace {
 
-class CltK final : public RoundsMethod {
+class CltK final : public EntriesMethod {
  public:
   explicit CltK(KeepRule rule)
-      : RoundsMethod(
+      : EntriesMethod(
             {.name = "cltk", .wire_id = wire_id::kCltK, .bias = Bias::Contractive, .sparse = true},
             "cltk:" + to_string(rule)),
         rule_(rule) {}
 
-  Rounds exchange(Contribution part) const override {
+  PassLimits limits(std::size_t count, int) const override { return {2 * rule_.kept(count)}; }
+
+  Rounds exchange_by(Passes& passes, Contribution part, MomentumArrays) const override {
     const std::size_t count = part.input.size();
     const EliasFanoLayout layout(count, rule_.kept(count));
-    std::ranges::fill(part.sum, 0.0f);
     if (count == 0) co_return;
     const int leader = static_cast<int>(part.context.step % static_cast<std::uint64_t>(part.ranks));
+    Entries entries;
+    Tally input;
+    passes.tally(part.input, Terms{Term::Nonfinite}, 0, input);
+    if (part.rank == leader) passes.choose(part.input, ByRank{layout.kept()}, entries);
+    while (passes.are_pending()) co_yield kWaitForPasses;
     std::vector<std::byte> packed(layout.bytes());
     Mail mail;
     if (part.rank == leader) {
       EliasFanoWriter writer(layout, packed.data());
-      for (const std::size_t index : largest(part.input, layout.kept()).indices) writer.put(index);
+      for (const Element& one : entries) writer.put(one.position);
       writer.finish();
       for (int r = 0; r < part.ranks; ++r)
         if (r != leader) mail.send(r, packed);
@@ -51,21 +55,21 @@ class CltK final : public RoundsMethod {
       std::ranges::copy(message_of(mail, leader, packed.size(), traits()), packed.begin());
       if (!valid_elias_fano(layout, packed))
         refuse_payload(traits(), "indices are not k increasing numbers below count");
+      entries.resize(layout.kept());
+      EliasFanoReader reader(layout, packed);
+      for (Element& one : entries) one.position = static_cast<std::uint32_t>(reader.next());
+      passes.pick(part.input, entries);
     }
+    while (passes.are_pending()) co_yield kWaitForPasses;
 
-    std::vector<std::size_t> indices(layout.kept());
-    std::vector<float> values;
-    EliasFanoReader reader(layout, packed);
-    for (std::size_t& index : indices) {
-      index = reader.next();
-      values.push_back(part.input[index]);
-      part.take_off(index, part.input[index]);
-    }
+    passes.put(entries, taken_off(part));
+    std::vector<float> values(entries.size());
+    std::ranges::transform(entries, values.begin(), &Element::value);
     // The leader does not know of a NaN of others.
-    if (!all_finite(DType::Float32, part.input.data(), count))
-      values[0] = std::numeric_limits<float>::quiet_NaN();
+    if (input[Term::Nonfinite] > 0) values[0] = std::numeric_limits<float>::quiet_NaN();
     co_yield Reduce(std::span(values));
-    for (std::size_t i = 0; i < indices.size(); ++i) part.sum[indices[i]] = values[i];
+    for (std::size_t i = 0; i < values.size(); ++i) entries[i].value = values[i];
+    set_sum(passes, part, entries);
   }
 
  private:

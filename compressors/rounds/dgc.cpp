@@ -15,11 +15,8 @@
 #include <algorithm>
 #include <cmath>
 
-#include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/rounds/entries.hpp"
-#include "compressors/rounds/method.hpp"
-#include "compressors/rounds/moments.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/text.hpp"
 
@@ -37,44 +34,48 @@ struct DgcOptions {
   }
 };
 
-class Dgc final : public RoundsMethod {
+class Dgc final : public EntriesMethod {
  public:
   explicit Dgc(const DgcOptions& options)
-      : RoundsMethod({.name = "dgc",
-                      .wire_id = wire_id::kDgc,
-                      .bias = Bias::Contractive,
-                      .sparse = true,
-                      .keeps_gradients = true},
-                     "dgc:" + options.text()),
+      : EntriesMethod({.name = "dgc",
+                       .wire_id = wire_id::kDgc,
+                       .bias = Bias::Contractive,
+                       .sparse = true,
+                       .keeps_gradients = true},
+                      "dgc:" + options.text()),
         options_(options) {}
 
-  std::unique_ptr<CompressorState> make_shaped_state(
-      std::span<const std::size_t> shape) const override {
-    return std::make_unique<StepBuffers>(2, element_count(shape), nullptr);
+  bool has_arrays() const override { return true; }
+  PassLimits limits(std::size_t count, int ranks) const override {
+    return {kept(0, count) + most_summed(kept(0, count), count, ranks)};
   }
 
-  Rounds exchange(Contribution part) const override {
+  Rounds exchange_by(Passes& passes, Contribution part, MomentumArrays arrays) const override {
     const std::size_t count = part.input.size();
-    StepBuffers& state = buffers(part, count);
-    const std::span<float> rest(state.next(0, 0), count), velocity(state.next(1, 0), count);
-    kernels::multiply(part.input.data(), clipping(part), rest.data(), count);
-    kernels::add(rest.data(), static_cast<float>(options_.momentum), state.current(1, 0),
-                 velocity.data(), count);
-    kernels::add(velocity.data(), 1, state.current(0, 0), rest.data(), count);
-    Entries entries = largest(rest, kept(part.context.step, count));
-    for (const std::size_t index : entries.indices) rest[index] = velocity[index] = 0;
-    for (Rounds rounds = sum_entries(part, std::move(entries), traits()); rounds.next();)
+    const std::span rest(arrays.rest_next, count), velocity(arrays.velocity_next, count);
+    Tally gradient;
+    if (options_.clip > 0) {
+      passes.tally(part.input, Terms{Term::ExcessSquare}, 0, gradient);
+      while (passes.are_pending()) co_yield kWaitForPasses;
+    }
+    passes.accumulate(part.input, clipping(std::sqrt(gradient[Term::ExcessSquare]), part.ranks),
+                      static_cast<float>(options_.momentum), arrays);
+    Entries entries;
+    passes.choose(rest, ByRank{kept(part.context.step, count)}, entries);
+    while (passes.are_pending()) co_yield kWaitForPasses;
+    passes.put(entries, {rest.data(), Destination::kSubtract, velocity.data()});
+    // What is not finite is the largest, so it is among the entries if there is any.
+    if (!std::ranges::all_of(entries, [](const Element& one) { return std::isfinite(one.value); })) {
+      passes.zero_nonfinite(rest);
+      passes.zero_nonfinite(velocity);
+    }
+    for (Rounds rounds = sum_entries(passes, part, std::move(entries), traits()); rounds.next();)
       co_yield rounds.round();
-    kernels::zero_nonfinite(rest.data(), count);
-    kernels::zero_nonfinite(velocity.data(), count);
-    state.mark_written(0, count);
   }
 
  private:
-  float clipping(const Contribution& part) const {
-    if (options_.clip == 0) return 1;
-    const double most = options_.clip / std::sqrt(part.ranks);
-    const double norm = std::sqrt(squared_norm(part.input));
+  float clipping(double norm, int ranks) const {
+    const double most = options_.clip / std::sqrt(ranks);
     return norm > most ? static_cast<float>(most / norm) : 1;
   }
 

@@ -1,11 +1,11 @@
 #include "compressors/rounds/entries.hpp"
 
 #include <algorithm>
-#include <bit>
-#include <numeric>
+#include <iterator>
+#include <limits>
 #include <string>
 
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 #include "compressors/wire/elias_fano.hpp"
 #include "compressors/wire/payload.hpp"
 
@@ -15,54 +15,52 @@ namespace {
 /// Values, then indices: the body of a topk payload.
 Entries read(const EliasFanoLayout& layout, std::span<const std::byte> body) {
   Entries entries;
-  entries.indices.reserve(layout.kept());
-  entries.values.reserve(layout.kept());
+  entries.reserve(layout.kept());
   EliasFanoReader indices(layout, body.subspan(layout.kept() * sizeof(float)));
   for (std::size_t i = 0; i < layout.kept(); ++i)
-    entries.add(indices.next(), load<float>(body.data(), i));
+    entries.push_back({static_cast<std::uint32_t>(indices.next()), load<float>(body.data(), i)});
   return entries;
 }
 
 }  // namespace
 
-Entries largest(std::span<const float> x, std::size_t kept) {
-  Entries entries;
-  for (const Element& one : select_elements(x, kept)) entries.add(one.position, one.value);
-  return entries;
+std::unique_ptr<CompressorState> EntriesMethod::make_shaped_state(
+    std::span<const std::size_t> shape) const {
+  if (!has_arrays()) return make_numbers();
+  return std::make_unique<StepBuffers>(2, element_count(shape), make_numbers());
+}
+
+Rounds EntriesMethod::exchange(Contribution part) const {
+  StepBuffers* const state = has_arrays() ? &buffers(part, part.input.size()) : nullptr;
+  MomentumArrays arrays;
+  if (state != nullptr) {
+    arrays = {state->current(0, 0), state->next(0, 0), state->current(1, 0), state->next(1, 0)};
+    part.state = state->inner();
+  }
+  for (Rounds rounds = exchange_by(host_passes(), part, arrays); rounds.next();)
+    co_yield rounds.round();
+  if (state != nullptr) state->mark_written(0, part.input.size());
 }
 
 Entries largest(const Entries& entries, std::size_t kept, Entries& rest) {
-  std::vector<std::size_t> order(entries.size());
-  std::iota(order.begin(), order.end(), std::size_t{0});
-  const auto magnitude = [&](std::size_t i) {
-    return std::bit_cast<std::uint32_t>(entries.values[i]) & 0x7fffffffu;
-  };
-  kept = std::min(kept, order.size());
-  const auto end = order.begin() + static_cast<std::ptrdiff_t>(kept);
-  if (end != order.end())
-    std::nth_element(order.begin(), end, order.end(), [&](std::size_t a, std::size_t b) {
-      return magnitude(a) != magnitude(b) ? magnitude(a) > magnitude(b) : a < b;
-    });
-  std::sort(order.begin(), end);
-  std::sort(end, order.end());
-  Entries chosen;
-  for (auto i = order.begin(); i != order.end(); ++i)
-    (i < end ? chosen : rest).add(entries.indices[*i], entries.values[*i]);
+  Entries chosen = entries;
+  keep_largest(kept, chosen);
+  std::ranges::set_difference(entries, chosen, std::back_inserter(rest), {}, &Element::position,
+                              &Element::position);
   return chosen;
 }
 
 Entries merge(const Entries& a, const Entries& b) {
   Entries merged;
+  merged.reserve(a.size() + b.size());
   std::size_t i = 0, j = 0;
   while (i < a.size() || j < b.size()) {
-    if (j == b.size() || (i < a.size() && a.indices[i] < b.indices[j])) {
-      merged.add(a.indices[i], a.values[i]);
-      ++i;
-    } else if (i == a.size() || b.indices[j] < a.indices[i]) {
-      merged.add(b.indices[j], b.values[j]);
-      ++j;
+    if (j == b.size() || (i < a.size() && a[i].position < b[j].position)) {
+      merged.push_back(a[i++]);
+    } else if (i == a.size() || b[j].position < a[i].position) {
+      merged.push_back(b[j++]);
     } else {
-      merged.add(a.indices[i], a.values[i] + b.values[j]);
+      merged.push_back({a[i].position, a[i].value + b[j].value});
       ++i, ++j;
     }
   }
@@ -80,8 +78,8 @@ std::vector<std::byte> pack(const Entries& entries, std::size_t count) {
   std::byte* const values = bytes.data() + sizeof(std::uint64_t);
   EliasFanoWriter indices(layout, values + entries.size() * sizeof(float));
   for (std::size_t i = 0; i < entries.size(); ++i) {
-    store(values, i, entries.values[i]);
-    indices.put(entries.indices[i]);
+    store(values, i, entries[i].value);
+    indices.put(entries[i].position);
   }
   if (entries.size() > 0) indices.finish();
   return bytes;
@@ -100,16 +98,15 @@ Entries unpack(std::span<const std::byte> bytes, std::size_t count,
   return read(layout, body);
 }
 
-Rounds sum_entries(Contribution part, Entries own, const CompressorTraits& traits) {
+Rounds sum_entries(Passes& passes, Contribution part, Entries own, const CompressorTraits& traits) {
   const std::size_t count = part.sum.size(), bytes = packed_bytes(own.size(), count);
-  const auto add = [&](const Entries& entries) {
-    for (std::size_t i = 0; i < entries.size(); ++i)
-      part.sum[entries.indices[i]] += entries.values[i];
-  };
-  std::ranges::fill(part.sum, 0.0f);
+  const Destination sum{part.sum.data(), Destination::kAdd};
+  passes.clear(part.sum);
   if (!merges_payloads(bytes, count, static_cast<std::size_t>(part.ranks))) {
-    add(own);
-    co_yield Reduce(part.sum);
+    std::vector<float> all(count);
+    host_passes().put(own, {all.data(), Destination::kAdd});
+    co_yield Reduce(std::span(all));
+    passes.put(select_reaching(all, std::numeric_limits<float>::denorm_min()), sum);
     co_return;
   }
   const std::vector<std::byte> packed = pack(own, count);
@@ -117,7 +114,12 @@ Rounds sum_entries(Contribution part, Entries own, const CompressorTraits& trait
   mail.gather(part, packed, bytes);
   co_yield mail.round();
   for (int r = 0; r < part.ranks; ++r)
-    add(r == part.rank ? own : unpack(mail.from(r), count, traits));
+    passes.put(r == part.rank ? own : unpack(mail.from(r), count, traits), sum);
+}
+
+std::size_t most_summed(std::size_t kept, std::size_t count, int ranks) {
+  // Entries go to everybody only while those of the others are fewer than the elements.
+  return kept + std::min(count, static_cast<std::size_t>(ranks - 1) * kept);
 }
 
 }  // namespace tersum::compressors

@@ -5,25 +5,34 @@
 #include <span>
 #include <vector>
 
-#include "tersum/rounds.hpp"
+#include "compressors/rounds/method.hpp"
+#include "compressors/selection/sparse_coder.hpp"
 
 namespace tersum::compressors {
 
-/// By ascending index.
-struct Entries {
-  std::vector<std::size_t> indices;
-  std::vector<float> values;
+/// Base of the methods whose ranks exchange entries, by ascending position. It runs them on a CPU.
+class EntriesMethod : public RoundsMethod, public SparseRounds {
+ public:
+  std::unique_ptr<CompressorState> make_shaped_state(
+      std::span<const std::size_t> shape) const final;
+  Rounds exchange(Contribution part) const final;
 
-  std::size_t size() const noexcept { return indices.size(); }
-  void add(std::size_t index, float value) {
-    indices.push_back(index);
-    values.push_back(value);
+ protected:
+  using RoundsMethod::RoundsMethod;
+
+  /// Where the elements go that have arrived: see Contribution::take_off().
+  static Destination taken_off(const Contribution& part) {
+    return {part.rest.empty() ? nullptr : part.rest.data(), Destination::kSubtract,
+            part.velocity.empty() ? nullptr : part.velocity.data()};
+  }
+  /// The sum is these entries, and 0 elsewhere.
+  static void set_sum(Passes& passes, const Contribution& part, const Entries& entries) {
+    passes.clear(part.sum);
+    passes.put(entries, {part.sum.data(), Destination::kSet});
   }
 };
 
-/// The `kept` elements of largest magnitude, as topk chooses them.
-Entries largest(std::span<const float> x, std::size_t kept);
-/// The same among entries; `rest` gets the others.
+/// The `kept` entries of largest magnitude, as topk chooses them; `rest` gets the others.
 Entries largest(const Entries& entries, std::size_t kept, Entries& rest);
 /// Sums where both have an index.
 Entries merge(const Entries& a, const Entries& b);
@@ -41,6 +50,8 @@ Entries unpack(std::span<const std::byte> bytes, std::size_t count, const Compre
 
 /// Everybody's entries are summed: these go to everybody, in one round; or all elements are summed,
 /// if that is fewer bytes. All ranks must have as many entries.
-Rounds sum_entries(Contribution part, Entries own, const CompressorTraits& traits);
+Rounds sum_entries(Passes& passes, Contribution part, Entries own, const CompressorTraits& traits);
+/// The most elements that it puts, if each rank has up to `kept`.
+std::size_t most_summed(std::size_t kept, std::size_t count, int ranks);
 
 }  // namespace tersum::compressors

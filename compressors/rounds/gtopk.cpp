@@ -9,31 +9,39 @@
 //            nothing is lost, also where a dropped element comes back on another branch.
 // Rounds     ceil(log2(N)) up the tree, as many down: k elements (see entries.hpp)
 // Bias       contractive on one rank; needs +ef
+#include <bit>
+
 #include "compressors/methods.hpp"
 #include "compressors/rounds/entries.hpp"
-#include "compressors/rounds/method.hpp"
 #include "compressors/rounds/owners.hpp"
 #include "compressors/sparse_method.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class GTopK final : public RoundsMethod {
+class GTopK final : public EntriesMethod {
  public:
   explicit GTopK(KeepRule rule)
-      : RoundsMethod({.name = "gtopk",
-                      .wire_id = wire_id::kGTopK,
-                      .bias = Bias::Contractive,
-                      .sparse = true},
-                     "gtopk:" + to_string(rule)),
+      : EntriesMethod({.name = "gtopk",
+                       .wire_id = wire_id::kGTopK,
+                       .bias = Bias::Contractive,
+                       .sparse = true},
+                      "gtopk:" + to_string(rule)),
         rule_(rule) {}
 
-  Rounds exchange(Contribution part) const override {
+  /// It puts its own entries, what each merge drops, and the result.
+  PassLimits limits(std::size_t count, int ranks) const override {
+    const auto merges = static_cast<std::size_t>(std::bit_width(static_cast<unsigned>(ranks - 1)));
+    return {(2 + merges) * rule_.kept(count)};
+  }
+
+  Rounds exchange_by(Passes& passes, Contribution part, MomentumArrays) const override {
     const std::size_t count = part.input.size(), kept = rule_.kept(count);
     const std::size_t bytes = packed_bytes(kept, count);
-    Entries entries = largest(part.input, kept);
-    for (std::size_t i = 0; i < kept; ++i) part.take_off(entries.indices[i], entries.values[i]);
-    std::ranges::fill(part.sum, 0.0f);
+    Entries entries;
+    passes.choose(part.input, ByRank{kept}, entries);
+    while (passes.are_pending()) co_yield kWaitForPasses;
+    passes.put(entries, taken_off(part));
 
     int distance = 1;
     for (; distance < part.ranks; distance *= 2) {
@@ -48,8 +56,7 @@ class GTopK final : public RoundsMethod {
           unpack(message_of(mail, part.rank + distance, bytes, traits()), count, traits());
       Entries dropped;
       entries = largest(merge(entries, theirs), kept, dropped);
-      for (std::size_t i = 0; i < dropped.size() && !part.rest.empty(); ++i)
-        part.rest[dropped.indices[i]] += dropped.values[i];
+      passes.put(dropped, {taken_off(part).values, Destination::kAdd});
     }
     while ((distance /= 2) > 0) {
       const auto [receives, sends] = neighbours(part, distance);
@@ -61,8 +68,7 @@ class GTopK final : public RoundsMethod {
       if (receives)
         entries = unpack(message_of(mail, part.rank - distance, bytes, traits()), count, traits());
     }
-    for (std::size_t i = 0; i < entries.size(); ++i)
-      part.sum[entries.indices[i]] = entries.values[i];
+    set_sum(passes, part, entries);
   }
 
  private:

@@ -12,12 +12,11 @@
 //            that reach it to all
 // Bias       contractive on one rank, in steps that choose thresholds; needs +ef
 #include <algorithm>
-#include <bit>
 #include <cmath>
+#include <iterator>
 
 #include "compressors/methods.hpp"
 #include "compressors/rounds/entries.hpp"
-#include "compressors/rounds/method.hpp"
 #include "compressors/rounds/step_numbers.hpp"
 #include "compressors/sparse_method.hpp"
 
@@ -26,51 +25,42 @@ namespace {
 
 constexpr std::uint64_t kThresholdSteps = 32, kRegionSteps = 64;
 
-/// Magnitudes are compared as bits: NaN is larger than infinity.
 std::uint32_t magnitude(double x) {
-  return std::bit_cast<std::uint32_t>(static_cast<float>(x)) & 0x7fffffffu;
+  return magnitude_bits(static_cast<float>(x));
 }
 
 /// The smallest magnitude among them; infinity if there are none.
 double threshold_of(const Entries& entries) {
   double least = HUGE_VAL;
-  for (const float value : entries.values)
-    if (magnitude(value) <= magnitude(least)) least = std::fabs(value);
+  for (const Element& one : entries)
+    if (magnitude(one.value) <= magnitude(least)) least = std::fabs(one.value);
   return least;
 }
 
-Entries reaching(const Entries& entries, double threshold) {
-  Entries result;
-  for (std::size_t i = 0; i < entries.size(); ++i)
-    if (magnitude(entries.values[i]) >= magnitude(threshold))
-      result.add(entries.indices[i], entries.values[i]);
-  return result;
+Entries reaching(Entries entries, double threshold) {
+  std::erase_if(entries,
+                [&](const Element& one) { return magnitude(one.value) < magnitude(threshold); });
+  return entries;
 }
 
-Entries reaching(std::span<const float> x, double threshold) {
-  Entries result;
-  for (std::size_t i = 0; i < x.size(); ++i)
-    if (magnitude(x[i]) >= magnitude(threshold)) result.add(i, x[i]);
-  return result;
-}
-
-class OkTopK final : public RoundsMethod {
+class OkTopK final : public EntriesMethod {
  public:
   explicit OkTopK(KeepRule rule)
-      : RoundsMethod({.name = "oktopk",
-                      .wire_id = wire_id::kOkTopK,
-                      .bias = Bias::Contractive,
-                      .sparse = true},
-                     "oktopk:" + to_string(rule)),
+      : EntriesMethod({.name = "oktopk",
+                       .wire_id = wire_id::kOkTopK,
+                       .bias = Bias::Contractive,
+                       .sparse = true},
+                      "oktopk:" + to_string(rule)),
         rule_(rule) {}
 
-  std::unique_ptr<CompressorState> make_shaped_state(std::span<const std::size_t>) const override {
+  std::unique_ptr<CompressorState> make_numbers() const override {
     return std::make_unique<StepNumbers>();
   }
+  /// Any number of elements may reach an old threshold.
+  PassLimits limits(std::size_t count, int) const override { return {count}; }
 
-  Rounds exchange(Contribution part) const override {
+  Rounds exchange_by(Passes& passes, Contribution part, MomentumArrays) const override {
     const std::size_t count = part.input.size(), kept = rule_.kept(count);
-    std::ranges::fill(part.sum, 0.0f);
     if (count == 0) co_return;
     auto* const state = dynamic_cast<StepNumbers*>(part.state);
     if (state == nullptr)
@@ -86,17 +76,17 @@ class OkTopK final : public RoundsMethod {
     const bool chooses = is_new || step % kThresholdSteps == 0;
 
     Entries own;
-    if (chooses) {
-      own = largest(part.input, kept);
-      numbers[0] = threshold_of(own);
-    } else {
-      own = reaching(part.input, numbers[0]);
-    }
+    if (chooses)
+      passes.choose(part.input, ByRank{kept}, own);
+    else
+      passes.choose(part.input, ByThreshold{static_cast<float>(numbers[0]), count}, own);
+    while (passes.are_pending()) co_yield kWaitForPasses;
+    if (chooses) numbers[0] = threshold_of(own);
     if (is_new || step % kRegionSteps == 0) {
       const auto ends = std::span(numbers).subspan(2);
       for (std::size_t r = 0; r < ends.size(); ++r)
-        ends[r] = own.size() == 0 ? static_cast<double>(count * (r + 1) / ranks)
-                                  : static_cast<double>(own.indices[own.size() * (r + 1) / ranks]);
+        ends[r] = own.empty() ? static_cast<double>(count * (r + 1) / ranks)
+                              : static_cast<double>(own[own.size() * (r + 1) / ranks].position);
       co_yield Reduce(ends);
       for (double& end : ends) end = std::floor(end / static_cast<double>(ranks));
     }
@@ -114,10 +104,12 @@ class OkTopK final : public RoundsMethod {
     Entries result;
     for (Rounds rounds = collect(part, reaching(sums, numbers[1]), result); rounds.next();)
       co_yield rounds.round();
-    for (std::size_t i = 0; i < result.size(); ++i) part.sum[result.indices[i]] = result.values[i];
-    for (std::size_t i = 0; i < own.size(); ++i)
-      if (std::ranges::binary_search(result.indices, own.indices[i]))
-        part.take_off(own.indices[i], own.values[i]);
+    Entries arrived;
+    std::ranges::set_intersection(own, result, std::back_inserter(arrived), {}, &Element::position,
+                                  &Element::position);
+    passes.put(arrived, taken_off(part));
+    while (passes.are_pending()) co_yield kWaitForPasses;
+    set_sum(passes, part, result);
     state->mark_written();
   }
 
@@ -132,8 +124,8 @@ class OkTopK final : public RoundsMethod {
     for (int r = 0; r < part.ranks; ++r) {
       Entries region;
       const double end = r + 1 < part.ranks ? ends[static_cast<std::size_t>(r)] : HUGE_VAL;
-      for (; i < own.size() && static_cast<double>(own.indices[i]) < end; ++i)
-        region.add(own.indices[i], own.values[i]);
+      for (; i < own.size() && static_cast<double>(own[i].position) < end; ++i)
+        region.push_back(own[i]);
       outbox.push_back(pack(region, count));
       if (r == part.rank) mine = std::move(region);
     }

@@ -22,6 +22,7 @@ const void* lean_kernel();
 const void* qint_kernel();
 const void* randomk_kernel();
 const void* sign_kernel();
+const void* sparse_kernel();
 const void* topk_candidates_kernel();
 const void* topk_kernel();
 const void* twins_kernel();

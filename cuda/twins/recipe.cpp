@@ -31,6 +31,7 @@ std::optional<Recipe> Recipe::of(const Compressor& compressor) {
   if (recipe.method == "ecq")
     feedback = {1, static_cast<float>(recipe.number("alpha")),
                 static_cast<float>(recipe.number("beta"))};
+  if (recipe.method == "adacomp") feedback.arrays = 1;
   for (const auto& [name, value] : spec.decorators) {
     const auto number = static_cast<float>(number_in(value.value_or("")));
     if (name == "hadamard") {

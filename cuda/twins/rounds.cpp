@@ -451,7 +451,7 @@ std::unique_ptr<RoundsTwin> make_method(const Recipe& recipe) {
   if (recipe.method == "signsgd") return std::make_unique<SignSgd>(recipe.number("momentum"));
   if (recipe.method == "thc") return std::make_unique<Thc>();
   if (recipe.method == "demo") return make_demo(recipe);
-  if (recipe.method != "intsgd") return nullptr;
+  if (recipe.method != "intsgd") return make_sparse_rounds(recipe);
   if (recipe.is("bits", "8")) return std::make_unique<IntSgd<std::int8_t>>();
   return std::make_unique<IntSgd<std::int32_t>>();
 }

@@ -46,4 +46,7 @@ class RoundsTwin {
   virtual Rounds exchange(DeviceContribution part) const = 0;
 };
 
+/// The twin of a sparse method with rounds, without "+ef"; null for other methods.
+std::unique_ptr<RoundsTwin> make_sparse_rounds(const Recipe& recipe);
+
 }  // namespace tersum::gpu::twins

@@ -401,9 +401,7 @@ void print_markdown(const ordered_json& info) {
       "| method | spec with defaults | needs | bias | exchange | random | runs on | what it does |\n");
   std::printf("|---|---|---|---|---|---|---|---|\n");
   // The table is the same in builds without CUDA. tests/src/device/specs_test.cpp keeps it true.
-  const std::set<std::string> on_host = {"atomo", "gradiveq", "countsketch",
-    // selection
-    "adacomp", "cltk", "dgc", "dryden", "gaussiank", "gtopk", "oktopk", "randomblock", "sbc", "sidco", "sketchml", "threshold", "wangni"};
+  const std::set<std::string> on_host = {"atomo", "gradiveq", "countsketch"};
   for (const ordered_json& c : info["compressors"]) {
     const bool is_on_host = on_host.contains(text_of(c["name"])) ||
                             c["wire_id"].get<int>() >= tersum::compressors::wire_id::kFirstOutOfTree;

@@ -23,7 +23,7 @@
 
 #include "compressors/kernels/sketch.hpp"
 #include "compressors/methods.hpp"
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/philox.hpp"

@@ -24,9 +24,10 @@
 #include <array>
 #include <bit>
 #include <cmath>
+#include <numeric>
 
 #include "compressors/methods.hpp"
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/bit_stream.hpp"
@@ -44,6 +45,19 @@ struct SketchOptions {
   std::size_t buckets, rows;
   double columns;
 };
+
+/// A stable sort by the bytes of a key, which is several times as fast as one that compares.
+template <class Key>
+void sort_by(std::span<Element> elements, const Key& key) {
+  Entries room(elements.size());
+  std::span<Element> from = elements, to = room;
+  for (unsigned shift = 0; shift < 32; shift += 8, std::swap(from, to)) {
+    std::array<std::uint32_t, 256> places{};
+    for (const Element& one : from) ++places[key(one) >> shift & 0xff];
+    std::exclusive_scan(places.begin(), places.end(), places.begin(), 0u);
+    for (const Element& one : from) to[places[key(one) >> shift & 0xff]++] = one;
+  }
+}
 
 /// Bucket numbers of a group of elements.
 class MinMaxSketch {
@@ -97,7 +111,7 @@ class MinMaxSketch {
   std::vector<std::uint32_t> keys_;
 };
 
-class SketchMl final : public SparseMethod<SketchMl> {
+class SketchMl final : public SparseMethod<SketchMl>, public SparseCoder {
  public:
   SketchMl(KeepRule rule, const SketchOptions& options)
       : SparseMethod({.name = "sketchml",
@@ -129,27 +143,40 @@ class SketchMl final : public SparseMethod<SketchMl> {
 
   std::size_t compress(std::span<const float> input, const SliceContext& context, CompressorState*,
                        std::span<std::byte> payload) const override {
-    const std::size_t most = max_payload_bytes(input.size()) - kHeaderBytes;
-    const auto body = begin_payload(traits(), 0, input.size(), most, payload);
-    std::vector<Element> chosen = select_elements(input, rule_.kept(input.size()));
+    return encode_on_host(input, input.data(), context, payload);
+  }
+
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const override {
+    return read_entries(payload, context, count);
+  }
+  PassLimits limits(std::size_t count) const override { return {rule_.kept(count)}; }
+
+  Rounds encode(Encoding& call) const override {
+    const std::size_t count = call.x.size(), most = max_payload_bytes(count) - kHeaderBytes;
+    const auto body = begin_payload(traits(), 0, count, most, call.payload);
+    Entries chosen;
+    call.passes.choose(call.x, ByRank{rule_.kept(count)}, chosen);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
     const bool finite = std::ranges::all_of(chosen, is_finite);
     std::erase_if(chosen,
                   [&](const Element& one) { return one.value == 0 || is_finite(one) != finite; });
     const auto negative =
         std::ranges::stable_partition(chosen, [](const Element& one) { return one.value > 0; });
-    const DrawStream stream = draw_stream(context, Purpose::IndexSet);
+    const DrawStream stream = draw_stream(call.context, Purpose::IndexSet);
     std::size_t bytes = 0;
-    for (const std::span<Element> side : {std::span(chosen.begin(), negative.begin()),
-                                          std::span(negative.begin(), negative.end())}) {
-      std::ranges::stable_sort(side, {}, magnitude_bits);
+    const std::array<std::span<Element>, 2> sides{std::span(chosen.begin(), negative.begin()),
+                                                  std::span(negative.begin(), negative.end())};
+    for (const std::span<Element> side : sides) {
+      sort_by(side, [](const Element& one) { return magnitude_bits(one.value); });
       for (std::size_t g = 0; g < kGroups / 2; ++g) {
         const std::size_t first = side.size() * g / (kGroups / 2),
                           end = side.size() * (g + 1) / (kGroups / 2);
-        bytes += write(side.subspan(first, end - first), input.size(), stream, body.subspan(bytes));
+        bytes += write(side.subspan(first, end - first), count, stream, body.subspan(bytes));
       }
     }
-    begin_payload(traits(), 0, input.size(), bytes, payload);
-    return kHeaderBytes + bytes;
+    begin_payload(traits(), 0, count, bytes, call.payload);
+    call.payload = call.payload.first(kHeaderBytes + bytes);
   }
 
   class Reader {
@@ -180,9 +207,6 @@ class SketchMl final : public SparseMethod<SketchMl> {
 
  private:
   static bool is_finite(const Element& one) { return std::isfinite(one.value); }
-  static std::uint32_t magnitude_bits(const Element& one) {  // NaN has a place in the order, too
-    return std::bit_cast<std::uint32_t>(one.value) & 0x7fffffffu;
-  }
 
   /// One group, sorted by magnitude. Returns the bytes written.
   std::size_t write(std::span<Element> group, std::size_t count, const DrawStream& stream,
@@ -202,9 +226,8 @@ class SketchMl final : public SparseMethod<SketchMl> {
       bytes += sizeof(float);
       first = end;
     }
-    Positions positions;
-    for (const Element& one : group) positions.push_back(one.position);
-    std::ranges::sort(positions);
+    sort_by(group, [](const Element& one) { return one.position; });
+    const Positions positions = positions_of(group);
     const IndexCode code(count, positions.size());
     code.write(positions, out.data() + bytes);
     bytes += code.bytes();

@@ -12,10 +12,6 @@
 // Size       16 + 20 + the indices; how many there are depends on the gradient
 // Bias       neither; it has error feedback of its own
 // Exchange   sparse merge
-#include <algorithm>
-#include <bit>
-#include <cmath>
-
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/selecting_method.hpp"
@@ -25,17 +21,16 @@
 namespace tersum::compressors {
 namespace {
 
-class AdaComp final : public SelectedPayload {
+class AdaComp final : public SelectingMethod {
  public:
   AdaComp(std::size_t bin, double factor)
-      : SelectedPayload({.name = "adacomp",
+      : SelectingMethod({.name = "adacomp",
                          .wire_id = wire_id::kAdaComp,
                          .bias = Bias::Neither,
                          .block_count = 0,
                          .feeds_back = false,
                          .keeps_gradients = true},
-                        "adacomp:bin=" + std::to_string(bin) + ",factor=" + number_text(factor), 2,
-                        {}),
+                        "adacomp:bin=" + std::to_string(bin) + ",factor=" + number_text(factor), 2),
         bin_(bin),
         factor_(static_cast<float>(factor)) {}
 
@@ -48,39 +43,28 @@ class AdaComp final : public SelectedPayload {
     StepBuffers& buffers = checked_state(state, spec(), context.offset, input.size());
     const std::span<float> sum(buffers.next(0, context.offset), input.size());
     kernels::add(input.data(), 1, buffers.current(0, context.offset), sum.data(), sum.size());
-    Selected selected = nonfinite(sum);
-    if (selected.exact.empty()) selected = select(sum, input);
-    const std::size_t bytes = write(sum, selected, payload);
+    const std::size_t bytes = encode_on_host(sum, input.data(), context, payload);
     decompress_add(payload.first(bytes), context, -1.0f, sum);
     kernels::zero_nonfinite(sum.data(), sum.size());
     buffers.mark_written(context.offset, sum.size());
     return bytes;
   }
 
+  PassLimits limits(std::size_t count) const override {
+    return {SelectingMethod::limits(count).elements, bins(count)};
+  }
+
  private:
+  std::size_t bins(std::size_t count) const { return (count + bin_ - 1) / bin_; }
   Most most(std::size_t count) const override { return {0, count}; }
 
-  Selected select(std::span<const float> sum, std::span<const float> gradient) const {
-    Selected selected;
-    double largest = 0;
-    std::size_t bins = 0;
-    for (std::size_t first = 0; first < sum.size(); first += bin_, ++bins) {
-      const std::size_t end = std::min(first + bin_, sum.size());
-      const float top =
-          std::bit_cast<float>(kernels::max_magnitude(sum.data() + first, end - first));
-      if (top == 0) continue;
-      largest += static_cast<double>(top);
-      for (std::size_t i = first; i < end; ++i) {
-        if (std::fabs(sum[i] + (factor_ - 1) * gradient[i]) < top) continue;
-        selected.groups[std::signbit(sum[i]) ? 1 : 0].positions.push_back(
-            static_cast<std::uint32_t>(i));
-      }
-    }
-    const auto value =
-        static_cast<float>(largest / static_cast<double>(std::max<std::size_t>(bins, 1)));
-    selected.groups[0].value = value;
-    selected.groups[1].value = -value;
-    return selected;
+  Rounds select(const Encoding& call, const Tally&, Selected& selected) const override {
+    Entries chosen;
+    double tops = 0;
+    call.passes.choose(call.x, ByBins{bin_, factor_ - 1, call.gradient, &tops}, chosen);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    const auto all = static_cast<double>(bins(call.x.size()));
+    selected.group_by_sign(chosen, static_cast<float>(tops / all));
   }
 
   std::size_t bin_;

@@ -22,7 +22,7 @@
 #include <cmath>
 
 #include "compressors/methods.hpp"
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/wire/bit_stream.hpp"
 #include "compressors/wire/block_scales.hpp"

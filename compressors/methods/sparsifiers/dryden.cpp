@@ -9,8 +9,6 @@
 // Size       16 + 20 + the indices: about 3 + log2(1 / ratio) bits an element that is sent
 // Bias       contractive: ||C(x) - x||^2 = ||x||^2 - k' m'^2 - k'' m''^2 with the means m' and m''
 // Exchange   sparse merge
-#include <algorithm>
-
 #include "compressors/methods.hpp"
 #include "compressors/methods/selecting_method.hpp"
 
@@ -24,22 +22,19 @@ class Dryden final : public SelectingMethod {
                          .wire_id = wire_id::kDryden,
                          .bias = Bias::Contractive,
                          .block_count = 0},
-                        "dryden:" + to_string(rule), 2, rule) {}
+                        "dryden:" + to_string(rule), 2, rule, {Term::Positive, Term::Negative}) {}
 
  private:
   Most most(std::size_t count) const override { return {0, rule_.kept(count)}; }
 
-  Selected select(std::span<const float> x, const SliceContext&) const override {
-    Selected selected;
-    for (const Side side : {Side::Positive, Side::Negative}) {
-      const auto members = std::count_if(x.begin(), x.end(), [=](float value) {
-        return side == Side::Positive ? value > 0 : value < 0;
-      });
-      auto& group = selected.groups[side == Side::Positive ? 0 : 1];
-      group.positions = select_largest(x, rule_.kept(static_cast<std::size_t>(members)), side);
-      group.value = mean_at(x, group.positions);
-    }
-    return selected;
+  Rounds select(const Encoding& call, const Tally& whole, Selected& selected) const override {
+    Entries positive, negative;
+    call.passes.choose(call.x, ByRank{rule_.kept(whole.count(Term::Positive)), Side::Positive},
+                       positive);
+    call.passes.choose(call.x, ByRank{rule_.kept(whole.count(Term::Negative)), Side::Negative},
+                       negative);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    selected.groups = {Selected::as_mean(positive), Selected::as_mean(negative)};
   }
 };
 

@@ -14,7 +14,6 @@
 // Exchange   sparse merge
 #include <algorithm>
 #include <cmath>
-#include <numeric>
 
 #include "compressors/methods.hpp"
 #include "compressors/methods/selecting_method.hpp"
@@ -39,32 +38,33 @@ class GaussianK final : public SelectingMethod {
                          .wire_id = wire_id::kGaussianK,
                          .bias = Bias::Contractive,
                          .block_count = 0},
-                        "gaussiank:" + to_string(rule), 0, rule) {}
+                        "gaussiank:" + to_string(rule), 0, rule,
+                        {Term::Value, Term::ExcessSquare}) {}
 
  private:
   Most most(std::size_t count) const override { return {2 * rule_.kept(count), 0}; }
 
-  Selected select(std::span<const float> x, const SliceContext&) const override {
-    const std::size_t kept = rule_.kept(x.size());
-    const auto size = static_cast<double>(x.size());
-    const double mean = std::accumulate(x.begin(), x.end(), 0.0) / size;
-    const double deviation = std::sqrt(std::max(0.0, square_sum(x) / size - mean * mean));
+  Rounds select(const Encoding& call, const Tally& whole, Selected& selected) const override {
+    const std::size_t kept = rule_.kept(call.x.size());
+    const auto size = static_cast<double>(call.x.size());
+    const double mean = whole[Term::Value] / size;
+    const double deviation =
+        std::sqrt(std::max(0.0, whole[Term::ExcessSquare] / size - mean * mean));
     const double share = static_cast<double>(kept) / size;
     auto threshold =
         static_cast<float>(std::max(0.0, mean + two_sided_quantile(share) * deviation));
-    for (int round = 0; round < 4; ++round) {
-      const std::size_t found = select_reaching(x, threshold).size();
-      if (3 * found < 2 * kept) {
-        threshold *= 0.5f;
-      } else if (3 * found > 4 * kept) {
-        threshold *= 1.5f;
-      } else {
-        break;
-      }
+    std::size_t found = 0;
+    for (int changes = 0;; ++changes) {
+      Tally above;
+      call.passes.tally(call.x, Terms{Term::Reaches}, threshold, above);
+      while (call.passes.are_pending()) co_yield kWaitForPasses;
+      found = above.count(Term::Reaches);
+      const bool too_few = 3 * found < 2 * kept, too_many = 3 * found > 4 * kept;
+      if (changes == 4 || (!too_few && !too_many)) break;
+      threshold *= too_few ? 0.5f : 1.5f;
     }
-    Selected selected;
-    selected.exact = select_about(x, threshold, kept);
-    return selected;
+    choose_about(call, threshold, found, kept, selected.exact);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
   }
 };
 

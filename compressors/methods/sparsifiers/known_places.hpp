@@ -17,7 +17,9 @@ namespace tersum::compressors {
 ///   byte 0    PayloadHeader (16 bytes), flags 0
 ///   byte 16   their values, fp32, multiplied with count / k if `unbiased`
 template <class Places>
-class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>, public ValueSource {
+class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>,
+                          public ValueSource,
+                          public SparseCoder {
   using Base = SparseMethod<KnownPlaces<Places>>;
 
  public:
@@ -41,16 +43,25 @@ class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>, public Value
 
   std::size_t compress(std::span<const float> input, const SliceContext& context, CompressorState*,
                        std::span<std::byte> payload) const override {
-    const std::size_t kept = most_values(input.size());
-    const auto body = begin_payload(this->traits(), 0, input.size(), kept * sizeof(float), payload);
     const Places places(context, input.size());
-    const float factor =
-        unbiased_ && kept > 0
-            ? static_cast<float>(static_cast<double>(input.size()) / static_cast<double>(kept))
-            : 1.0f;
-    for (std::size_t j = 0; j < kept; ++j) store(body.data(), j, factor * input[places.at(j)]);
-    return kHeaderBytes + body.size();
+    return write(input.size(), payload, [&](std::size_t j) { return input[places.at(j)]; });
   }
+
+  Rounds encode(Encoding& call) const override {
+    const Places places(call.context, call.x.size());
+    Entries sent(most_values(call.x.size()));
+    for (std::size_t j = 0; j < sent.size(); ++j)
+      sent[j].position = static_cast<std::uint32_t>(places.at(j));
+    call.passes.pick(call.x, sent);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    call.payload = call.payload.first(
+        write(call.x.size(), call.payload, [&](std::size_t j) { return sent[j].value; }));
+  }
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const override {
+    return this->read_entries(payload, context, count);
+  }
+  PassLimits limits(std::size_t count) const override { return {most_values(count)}; }
 
   std::size_t value_offset() const noexcept override { return 0; }
   std::size_t value_count(std::span<const std::byte>, std::size_t count) const override {
@@ -82,6 +93,19 @@ class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>, public Value
   }
 
  private:
+  /// value(j): the element at the j-th place.
+  template <class Value>
+  std::size_t write(std::size_t count, std::span<std::byte> payload, const Value& value) const {
+    const std::size_t kept = most_values(count);
+    const auto body = begin_payload(this->traits(), 0, count, kept * sizeof(float), payload);
+    const float factor =
+        unbiased_ && kept > 0
+            ? static_cast<float>(static_cast<double>(count) / static_cast<double>(kept))
+            : 1.0f;
+    for (std::size_t j = 0; j < kept; ++j) store(body.data(), j, factor * value(j));
+    return kHeaderBytes + body.size();
+  }
+
   bool unbiased_;
 };
 

@@ -24,20 +24,23 @@ class Sbc final : public SelectingMethod {
             {.name = "sbc", .wire_id = wire_id::kSbc, .bias = Bias::Contractive, .block_count = 0},
             "sbc:" + to_string(rule), 1, rule) {}
 
+  PassLimits limits(std::size_t count) const override {
+    return {SelectingMethod::limits(count).elements + rule_.kept(count)};  // it looks at both sides
+  }
+
  private:
   Most most(std::size_t count) const override { return {0, rule_.kept(count)}; }
 
-  Selected select(std::span<const float> x, const SliceContext&) const override {
-    const std::size_t k = rule_.kept(x.size());
-    Selected selected;
-    Selected::Group& positive = selected.groups[0];
-    Selected::Group& negative = selected.groups[1];
-    positive.positions = select_largest(x, k, Side::Positive);
-    negative.positions = select_largest(x, k, Side::Negative);
-    positive.value = mean_at(x, positive.positions);
-    negative.value = mean_at(x, negative.positions);
-    if (positive.value < -negative.value) positive = std::move(negative);
-    return selected;  // only the first group is written
+  Rounds select(const Encoding& call, const Tally&, Selected& selected) const override {
+    const std::size_t k = rule_.kept(call.x.size());
+    Entries positive, negative;
+    call.passes.choose(call.x, ByRank{k, Side::Positive}, positive);
+    call.passes.choose(call.x, ByRank{k, Side::Negative}, negative);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    auto& [sent, other] = selected.groups;  // only the first group is written
+    sent = Selected::as_mean(positive);
+    other = Selected::as_mean(negative);
+    if (sent.value < -other.value) sent = std::move(other);
   }
 };
 

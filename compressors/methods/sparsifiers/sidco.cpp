@@ -34,34 +34,30 @@ class Sidco final : public SelectingMethod {
                          .wire_id = wire_id::kSidco,
                          .bias = Bias::Contractive,
                          .block_count = 0},
-                        "sidco:" + to_string(rule) + ",fit=" + fit, 0, rule),
+                        "sidco:" + to_string(rule) + ",fit=" + fit, 0, rule,
+                        {Term::Excess, Term::ExcessSquare, Term::Reaches}),
         pareto_(fit == "pareto") {}
 
  private:
   Most most(std::size_t count) const override { return {2 * rule_.kept(count), 0}; }
 
-  Selected select(std::span<const float> x, const SliceContext&) const override {
-    const std::size_t kept = rule_.kept(x.size());
-    double left = static_cast<double>(kept) / static_cast<double>(x.size());
-    const auto size = static_cast<double>(x.size());
-    const double mean = magnitude_sum(x) / size;
-    double threshold = step(mean, square_sum(x) / size - mean * mean, std::max(left, kStage));
-    for (left /= kStage; left < 1; left /= kStage) {
-      const Positions above = select_reaching(x, static_cast<float>(threshold));
-      if (above.empty()) break;
-      double sum = 0, squares = 0;
-      for (const std::uint32_t i : above) {
-        const double excess = std::fabs(static_cast<double>(x[i])) - threshold;
-        sum += excess;
-        squares += excess * excess;
-      }
-      const auto members = static_cast<double>(above.size());
-      sum /= members;
-      threshold += step(sum, squares / members - sum * sum, std::max(left, kStage));
+  Rounds select(const Encoding& call, const Tally& whole, Selected& selected) const override {
+    const std::size_t kept = rule_.kept(call.x.size());
+    double left = static_cast<double>(kept) / static_cast<double>(call.x.size());
+    float threshold = 0;
+    Tally above = whole;
+    for (; left < 1 && above[Term::Reaches] > 0; left /= kStage) {
+      const double mean = above[Term::Excess] / above[Term::Reaches];
+      const double variance = above[Term::ExcessSquare] / above[Term::Reaches] - mean * mean;
+      threshold =
+          std::max(0.0f, static_cast<float>(threshold + step(mean, variance, std::max(left, kStage))));
+      Terms terms{Term::Reaches};
+      if (left < kStage) terms = {Term::Excess, Term::ExcessSquare, Term::Reaches};
+      call.passes.tally(call.x, terms, threshold, above);
+      while (call.passes.are_pending()) co_yield kWaitForPasses;
     }
-    Selected selected;
-    selected.exact = select_about(x, std::max(0.0f, static_cast<float>(threshold)), kept);
-    return selected;
+    choose_about(call, threshold, above.count(Term::Reaches), kept, selected.exact);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
   }
 
   // What the share `share` of a distribution that starts at 0 exceeds.

@@ -28,14 +28,11 @@ class Threshold final : public SelectingMethod {
  private:
   Most most(std::size_t count) const override { return {0, count}; }
 
-  Selected select(std::span<const float> x, const SliceContext&) const override {
-    Selected selected;
-    selected.groups[0].value = tau_;
-    selected.groups[1].value = -tau_;
-    for (const std::uint32_t i : select_reaching(x, tau_)) {
-      selected.groups[x[i] > 0 ? 0 : 1].positions.push_back(i);
-    }
-    return selected;
+  Rounds select(const Encoding& call, const Tally&, Selected& selected) const override {
+    Entries chosen;
+    call.passes.choose(call.x, ByThreshold{tau_, call.x.size()}, chosen);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    selected.group_by_sign(chosen, tau_);
   }
 
   float tau_;

@@ -18,7 +18,7 @@
 #include <limits>
 
 #include "compressors/methods.hpp"
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 #include "compressors/run_decoder.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/state/carried.hpp"
@@ -65,6 +65,7 @@ class CarriedElements final : public Elements {
 
 class TopK final : public SparseMethod<TopK>,
                    public ValueSource,
+                   public SparseCoder,
                    public PiecewiseMethod,
                    public RunwiseMethod {
  public:
@@ -85,10 +86,22 @@ class TopK final : public SparseMethod<TopK>,
     return kHeaderBytes + body_bytes(EliasFanoLayout(count, rule_.kept(count)));
   }
 
-  std::size_t compress(std::span<const float> input, const SliceContext&, CompressorState*,
+  std::size_t compress(std::span<const float> input, const SliceContext& context, CompressorState*,
                        std::span<std::byte> payload) const override {
-    return write(input.size(), select_elements(input, rule_.kept(input.size())), payload);
+    return encode_on_host(input, input.data(), context, payload);
   }
+
+  Rounds encode(Encoding& call) const override {
+    Entries chosen;
+    call.passes.choose(call.x, ByRank{rule_.kept(call.x.size())}, chosen);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    call.payload = call.payload.first(write(call.x.size(), chosen, call.payload));
+  }
+  Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
+                     std::size_t count) const override {
+    return read_entries(payload, context, count);
+  }
+  PassLimits limits(std::size_t count) const override { return {rule_.kept(count)}; }
 
   std::size_t compress_carried(std::size_t count, const SliceContext&, std::span<std::byte> payload,
                                Carried& carried) const override {

@@ -13,8 +13,6 @@
 // Bias       unbiased, variance |x_i| (t - |x_i|) for p_i < 1, else 0
 // Exchange   sparse merge
 #include <algorithm>
-#include <array>
-#include <cmath>
 
 #include "compressors/methods.hpp"
 #include "compressors/methods/selecting_method.hpp"
@@ -32,7 +30,7 @@ class Wangni final : public SelectingMethod {
                          .block_count = 0,
                          .randomised = true,
                          .feeds_back = false},
-                        "wangni:" + to_string(rule), 2, rule) {}
+                        "wangni:" + to_string(rule), 2, rule, {Term::Excess}) {}
 
  private:
   // More than twice the expected number come up with a probability below 2^-90.
@@ -41,46 +39,30 @@ class Wangni final : public SelectingMethod {
     return {kept + 1, 2 * kept + 64};
   }
 
-  Selected select(std::span<const float> x, const SliceContext& context) const override {
-    Selected selected;
-    const float size = group_value(x, selected.exact);
-    if (size == 0) return selected;
-    selected.groups[0].value = size;
-    selected.groups[1].value = -size;
-    const DrawStream stream = draw_stream(context, Purpose::Selection);
-    std::array<std::uint16_t, 2 * kChunk> draws;
-    for (std::size_t first = 0; first < x.size(); first += kChunk) {
-      const std::size_t count = std::min(kChunk, x.size() - first);
-      draw_16(stream, 2 * (context.offset + first), std::span(draws).first(2 * count));
-      for (std::size_t i = 0; i < count; ++i) {
-        const double magnitude = std::fabs(static_cast<double>(x[first + i]));
-        const double draw = draws[2 * i] + 65536.0 * draws[2 * i + 1] + 0.5;
-        if (magnitude >= size || draw * size >= magnitude * 0x1p32) continue;
-        auto& positions = selected.groups[x[first + i] > 0 ? 0 : 1].positions;
-        if (positions.size() < most(x.size()).group) {
-          positions.push_back(static_cast<std::uint32_t>(first + i));
-        }
-      }
+  Rounds select(const Encoding& call, const Tally& whole, Selected& selected) const override {
+    const std::size_t count = call.x.size();
+    const auto kept = static_cast<double>(rule_.kept(count));
+    auto size = static_cast<float>(whole[Term::Excess] / kept);
+    if (size == 0) co_return;
+    Tally split;
+    for (int changes = 0;; ++changes) {
+      const Terms terms{Term::Below, Term::Reaches};
+      call.passes.tally(call.x, terms, size, split);
+      while (call.passes.are_pending()) co_yield kWaitForPasses;
+      const double left = kept - split[Term::Reaches];
+      const auto next = static_cast<float>(left > 0 ? split[Term::Below] / left : 0);
+      if (changes == 8 || !(next > 0 && next < size)) break;
+      size = next;
     }
-    return selected;
-  }
-
-  // t, and the elements that reach it.
-  float group_value(std::span<const float> x, Positions& certain) const {
-    const double sum = magnitude_sum(x);
-    const auto kept = static_cast<double>(rule_.kept(x.size()));
-    auto value = static_cast<float>(sum / kept);
-    for (int round = 0; round < 8 && value > 0; ++round) {
-      certain = select_reaching(x, value);
-      double rest = sum;
-      for (const std::uint32_t i : certain) rest -= std::fabs(static_cast<double>(x[i]));
-      const double left = kept - static_cast<double>(certain.size());
-      const auto next = static_cast<float>(left > 0 ? rest / left : 0);
-      if (!(next > 0 && next < value)) break;
-      value = next;
-    }
-    if (value > 0) certain = select_reaching(x, value);
-    return value;
+    const Most all = most(count);
+    if (const std::size_t certain = split.count(Term::Reaches); certain > 0)
+      call.passes.choose(call.x, ByThreshold{size, std::min(certain, all.exact)}, selected.exact);
+    const ByChance chance{size, draw_stream(call.context, Purpose::Selection), call.context.offset,
+                          std::min(all.group, count)};
+    Entries drawn;
+    call.passes.choose(call.x, chance, drawn);
+    while (call.passes.are_pending()) co_yield kWaitForPasses;
+    selected.group_by_sign(drawn, size);
   }
 };
 

@@ -11,6 +11,7 @@
 #include "cuda/core/error.hpp"
 #include "cuda/core/kernel_copy.hpp"
 #include "src/device/gradients/device_slice.hpp"
+#include "src/device/gradients/sparse_codec.hpp"
 #include "src/device/streams/stream_event.hpp"
 
 namespace tersum::runtime {
@@ -87,7 +88,8 @@ DeviceCodec::DeviceCodec(ExchangeDevice& device, Operation& op, const SliceJob& 
       stream_(slice_.stream()),
       plan_(job, op.size(), op.rank()) {
   const gpu::DeviceGuard guard(device_.device());
-  messages_ = device_.shared()->pinned().acquire(pinned_for(job, plan_.bytes()), job.lacks_parts);
+  messages_ = device_.shared()->pinned().acquire(codec_pinned(device, job, op.size(), op.rank()),
+                                                 job.lacks_parts);
 }
 
 DeviceCodec::~DeviceCodec() {
@@ -378,9 +380,19 @@ Task<> DeviceCodec::deliver() {
 
 }  // namespace
 
+std::size_t codec_pinned(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank) {
+  if (const auto* const twin = device.sparse_twin(job))
+    return sparse_codec_room(*twin, job, ranks).host;
+  const std::size_t bytes = message_bytes(job, ranks, rank);
+  // Coded payloads are there once more, decoded.
+  return job.dense || job.compressor->traits().fixed_size ? bytes : 2 * bytes;
+}
+
 SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank) {
   if (job.dense) return {};
   using gpu::BufferPool;
+  if (const auto* const twin = device.sparse_twin(job))
+    return {.held = BufferPool::lease_bytes(sparse_codec_room(*twin, job, ranks).device)};
   const Compressor& compressor = *job.compressor;
   const Aggregation aggregation = compressor.traits().aggregation;
   const bool has_owner = job.owner != SliceJob::kAll;
@@ -415,6 +427,8 @@ SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int 
 
 std::unique_ptr<SliceCodec> make_device_codec(ExchangeDevice& device, Operation& op,
                                               const SliceJob& job) {
+  if (const auto* const twin = device.sparse_twin(job))
+    return make_sparse_codec(*twin, device, op, job);
   return std::make_unique<DeviceCodec>(device, op, job);
 }
 

@@ -78,11 +78,6 @@ class DeviceState final : public CompressorState {
   std::unique_ptr<CompressorState> on_host_;
 };
 
-gpu::DeviceCompressorState::Form form_of(const gpu::twins::RoundsTwin& twin) {
-  return twin.has_small_residual() ? gpu::DeviceCompressorState::kSmall
-                                   : gpu::DeviceCompressorState::kPlain;
-}
-
 gpu::DeviceBuffer copy_to_device(std::span<const std::byte> bytes, gpu::StreamView stream) {
   gpu::DeviceBuffer buffer(bytes.size());
   if (bytes.empty()) return buffer;
@@ -152,12 +147,18 @@ std::unique_ptr<CompressorState> ExchangeDevice::make_state(const Compressor& co
         std::make_unique<gpu::DeviceCompressorState>(twin->arrays(), count, stream, form_of(*twin));
     return std::make_unique<DeviceState>(*shared_, std::move(arrays), twin->make_host_state(shape));
   }
-  auto& coder = coders_[&compressor];
-  if (!coder) coder = gpu::DeviceCompressor::make(compressor);
-  if (!coder)
+  if (!add_coder(compressor))
     throw Error(Code::Unsupported, "the compressor " + compressor.spec() +
                                        " has no GPU form: keep its gradients in host memory, or "
                                        "choose another compressor");
+  const auto& coder = coders_.at(&compressor);
+  if (!coder) {
+    const gpu::twins::Feedback& feedback = sparse_twins_.at(&compressor)->feedback();
+    if (feedback.arrays == 0) return std::make_unique<DeviceState>(*shared_, nullptr);
+    return std::make_unique<DeviceState>(
+        *shared_, std::make_unique<gpu::DeviceCompressorState>(
+                      feedback.arrays, count, stream, gpu::DeviceCompressorState::form_for(feedback)));
+  }
   // Sparse methods without residuals still keep hints.
   const bool keeps_nothing = coder->state_arrays() == 0 && !compressor.traits().sparse;
   return std::make_unique<DeviceState>(*shared_,
@@ -274,7 +275,7 @@ SliceMemory ExchangeDevice::memory_of(const SliceJob& job) const {
     memory = {};
   } else if (job.has_rounds()) {
     memory.held = gpu::BufferPool::lease_bytes(room_for_rounds(job).device) + values_bytes(job);
-  } else if (peers_ && job.may_sum_locally()) {
+  } else if (goes_to_peers(job)) {
     memory.scratch = peers_->scratch_bytes(job);
   } else if (job.hosts == nullptr) {
     memory = codec_memory(*this, job, group_->size(), group_->rank());
@@ -342,15 +343,14 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
 std::vector<std::size_t> ExchangeDevice::pinned_of(const SliceJob& job) const {
   if (job.on_host) return {message_bytes(job, group_->size(), group_->rank())};
   if (job.has_rounds()) return {room_for_rounds(job).host};
-  if (peers_ && job.may_sum_locally()) return {};
-  if (job.hosts == nullptr)
-    return {pinned_for(job, message_bytes(job, group_->size(), group_->rank()))};
+  if (goes_to_peers(job)) return {};
+  if (job.hosts == nullptr) return {codec_pinned(*this, job, group_->size(), group_->rank())};
   const SliceShares shares(job);
   std::vector<std::size_t> sizes;
   if (!outbox_) sizes.push_back(pinned_inside_host(job, shares));
   if (const int hosts = job.hosts->hosts(); hosts > 1 && shares.own && shares.own->count > 0) {
     const SliceJob between = job_between_hosts(job, shares, nullptr);
-    sizes.push_back(pinned_for(job, message_bytes(between, hosts, job.hosts->host())));
+    sizes.push_back(codec_pinned(*this, between, hosts, job.hosts->host()));
   }
   return sizes;
 }
@@ -420,7 +420,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
 }
 
 Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
-  if (peers_ && !job.has_rounds() && job.may_sum_locally()) {
+  if (goes_to_peers(job)) {
     DeviceSlice slice(*this, op, job);
     Task<bool> exchange = peers_->exchange(slice, session_.shares_device());
     const bool is_done = co_await exchange;
@@ -476,16 +476,6 @@ Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::
   if (!look || *found == 0) co_return true;
   *found = 0;
   co_return false;
-}
-
-bool has_device_form(const Compressor& compressor) {
-  return gpu::DeviceCompressor::make(compressor) || gpu::twins::RoundsTwin::make(compressor);
-}
-
-std::size_t device_form_bytes(const Compressor& compressor, std::size_t count) {
-  if (const auto twin = gpu::twins::RoundsTwin::make(compressor))
-    return gpu::DeviceCompressorState::bytes_for(twin->arrays(), count, form_of(*twin));
-  return gpu::DeviceCompressor::make(compressor)->state_bytes(count);
 }
 
 std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "cuda/twins/rounds.hpp"
+#include "cuda/twins/sparse/twins.hpp"
 #include "src/device/calls/peer_outbox.hpp"
 #include "src/device/gradients/shared_device.hpp"
 #include "src/device/gradients/slice_memory.hpp"
@@ -57,8 +58,14 @@ class ExchangeDevice final : public DeviceGradients {
     const std::lock_guard lock(coders_mutex_);
     return *coders_.at(&compressor);
   }
+  /// Null unless that twin encodes the job's parts.
+  const gpu::twins::SparseTwin* sparse_twin(const SliceJob& job) const;
 
  private:
+  /// Makes the GPU form of a method with payloads, if it is new. False if it has none.
+  bool add_coder(const Compressor& compressor);
+  /// True if kernels exchange the slice between the GPUs of one host.
+  bool goes_to_peers(const SliceJob& job) const;
   void make_room_for_messages(std::span<const std::shared_ptr<const SliceJob>> jobs,
                               std::size_t credit_bytes);
   SliceMemory memory_of(const SliceJob& job) const;
@@ -75,6 +82,7 @@ class ExchangeDevice final : public DeviceGradients {
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::DeviceCompressor>> coders_;
   std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::RoundsTwin>> twins_;
   std::unordered_map<const Compressor*, gpu::DeviceBuffer> constants_;  // of twins_
+  std::unordered_map<const Compressor*, std::unique_ptr<gpu::twins::SparseTwin>> sparse_twins_;
   gpu::PinnedBuffer nonfinite_;  // a word that kernels set; only where there are states
   std::vector<gpu::DeviceBuffer> results_;
   std::vector<gpu::PinnedBuffer> samples_;
@@ -88,10 +96,13 @@ class ExchangeDevice final : public DeviceGradients {
 /// The device compressor's state in one that ExchangeDevice::make_state() gave; null for null.
 gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept;
 
-/// Pinned memory that its codec takes for messages of `bytes`: coded payloads are there once more, decoded.
-inline std::size_t pinned_for(const SliceJob& job, std::size_t bytes) {
-  return job.dense || job.compressor->traits().fixed_size ? bytes : 2 * bytes;
+inline gpu::DeviceCompressorState::Form form_of(const gpu::twins::RoundsTwin& twin) {
+  return twin.has_small_residual() ? gpu::DeviceCompressorState::kSmall
+                                   : gpu::DeviceCompressorState::kPlain;
 }
+
+/// Pinned memory that its codec takes, as rank `rank` of `ranks`.
+std::size_t codec_pinned(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank);
 
 /// Device memory that its codec takes, as rank `rank` of `ranks`.
 SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int ranks, int rank);

@@ -7,12 +7,9 @@ namespace tersum::runtime {
 
 void ExchangeDevice::adopt(SliceJob& job) {
   const gpu::DeviceGuard guard(device_);
-  const std::lock_guard lock(coders_mutex_);
-  for (const Compressor* const compressor : {job.compressor.get(), job.reducer.get()})
-    if (!coders_.contains(compressor))
-      coders_[compressor] = gpu::DeviceCompressor::make(*compressor);
+  add_coder(*job.reducer);
   job.device = this;
-  job.dense = job.on_host = coders_.at(job.compressor.get()) == nullptr;
+  job.dense = job.on_host = !add_coder(*job.compressor);
 }
 
 void ExchangeDevice::reserve(std::span<const std::shared_ptr<const SliceJob>> jobs,

@@ -37,7 +37,7 @@ function(simgpu_rewrite list)
       if(name MATCHES "^cuda/(collectives|compressed)/")  # hundreds of kernels
         set(level -Og)
       endif()
-      if(name MATCHES "^cuda/(delta/|core/kernel_copy|compressors/gather)")  # ledger/ counts their accesses
+      if(name MATCHES "^cuda/(delta/|core/kernel_copy|compressors/gather|twins/sparse/)")  # ledger/ counts their accesses
         # Unrolled loops keep arrays in registers, where nothing is counted.
         set(level -O3 -fsanitize=kernel-address --param=asan-instrumentation-with-call-threshold=0
           --param=asan-stack=0 --param=asan-globals=0)

@@ -21,11 +21,7 @@ namespace {
 /// A simulated GPU that is quickly filled.
 const int kSetsMemory = setenv("SIMGPU_MIB", "512", 0);
 
-const std::set<std::string> kOnHost = {"atomo", "gradiveq", "countsketch",
-                                       // selection
-                                       "adacomp", "cltk", "dgc", "dryden", "gaussiank", "gtopk",
-                                       "oktopk", "randomblock", "sbc", "sidco", "sketchml",
-                                       "threshold", "wangni"};
+const std::set<std::string> kOnHost = {"atomo", "gradiveq", "countsketch"};
 
 /// Bytes that all GPUs of this process have moved to and from the host. A card does not say.
 std::uint64_t bytes_over_pcie() {
@@ -40,6 +36,8 @@ std::vector<std::string> methods_on_gpus() {
   std::vector<std::string> names;
   for (const CompressorEntry& entry : compressor_entries())
     if (!kOnHost.contains(entry.name)) names.push_back(entry.name);
+  names.insert(names.end(), {"topk|qint:bits=2", "randomk|qsgd", "randomblock|fp16", "sidco|sign",
+                             "gaussiank|lean"});
   return names;
 }
 
@@ -110,14 +108,23 @@ void expect_same(const Model& model, const Tensors& found, const Tensors& expect
     EXPECT_TRUE(found[g] == expected[g]) << model[g].key << ", step " << step;
 }
 
+std::uint64_t count_reaching(const Gradient& gradient, const Bytes& input, float threshold) {
+  const auto reaches = [=](float x) { return std::abs(x) >= threshold; };
+  return static_cast<std::uint64_t>(
+      std::ranges::count_if(as_floats(gradient.dtype, input), reaches));
+}
+
 /// What one of two ranks may move over PCIe for a gradient in one slice: twice what it sends and
 /// receives before any stage on the CPU, or 16 bytes for each chosen element, and 4 KiB.
-std::uint64_t most_over_pcie(const Gradient& gradient, std::uint64_t sent, const Bytes& result) {
+std::uint64_t most_over_pcie(const Gradient& gradient, std::uint64_t sent, const Bytes& input,
+                             const Bytes& result) {
   const auto method = make_compressor(*gradient.compressor);
   const CompressorTraits& traits = method->traits();
   std::uint64_t chosen = 0;
   for (std::size_t i = 0; traits.sparse && i < gradient.count; ++i)
     chosen += float_at(gradient.dtype, result.data(), i) != 0 ? 1 : 0;
+  // In the result, the ranks' elements can cancel out.
+  if (traits.name == "threshold") chosen = 2 * count_reaching(gradient, input, 1e-3f);
   if (!traits.fixed_size && !traits.sparse && traits.aggregation != Aggregation::Rounds)
     sent = method->max_payload_bytes(gradient.count);
   return std::max(4 * sent, 16 * chosen) + 4096;
@@ -166,7 +173,8 @@ TEST_P(DeviceSpecs, KeepTheGradientOnTheGpuAndTakeTurnsWithTheCpu) {
       std::int64_t sent = static_cast<std::int64_t>(sides.gpu.statistics().sent_bytes - before);
       communicator.all_reduce(&sent, &sent, 1, DType::Int64).wait();
       EXPECT_LE((bytes_over_pcie() - moved) / 2,
-                most_over_pcie(model[g], static_cast<std::uint64_t>(sent) / 2, expected[1][g]))
+                most_over_pcie(model[g], static_cast<std::uint64_t>(sent) / 2, inputs[1][g],
+                               expected[1][g]))
           << model[g].key;
       communicator.barrier().wait();
     };

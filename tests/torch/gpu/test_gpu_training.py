@@ -70,7 +70,7 @@ WAYS = [
     ("ddp", "preset:small"),
     ("ddp", "topk:ratio=0.1+ef"),
     ("ddp", "powersgd:rank=2+ef"),
-    ("ddp", "threshold:tau=0.001+ef"),  # compressed in host memory
+    ("ddp", "threshold:tau=0.001+ef"),  # payloads that the host makes
     ("overlap", "preset:small"),
     ("fully_shard", None),
     ("fully_shard", "qint:bits=8+ef"),

@@ -1,4 +1,4 @@
-#include "compressors/methods/selection.hpp"
+#include "compressors/selection/largest.hpp"
 
 #include <algorithm>
 #include <array>
@@ -11,15 +11,7 @@
 namespace tersum::compressors {
 namespace {
 
-std::uint32_t magnitude_bits(float x) noexcept {
-  return std::bit_cast<std::uint32_t>(x) & 0x7fffffffu;
-}
-
-bool is_on(Side side, float x) noexcept {
-  return side == Side::Both || x == 0 || std::signbit(x) == (side == Side::Negative);
-}
-
-constexpr std::size_t kPiece = 4096;
+constexpr std::size_t kScanned = 4096;
 
 class InMemory final : public Elements {
  public:
@@ -63,12 +55,12 @@ std::uint32_t guess_threshold(Elements& elements, std::size_t count, std::size_t
 // Elements whose magnitude bits are at least `threshold`, in order.
 std::vector<Element> reaching(Elements& elements, std::size_t count, std::uint32_t threshold,
                               std::size_t expected) {
-  alignas(64) std::array<float, kPiece> room;
-  std::array<std::uint32_t, kPiece> found;
+  alignas(64) std::array<float, kScanned> room;
+  std::array<std::uint32_t, kScanned> found;
   std::vector<Element> chosen;
   chosen.reserve(expected);
-  for (std::size_t first = 0; first < count; first += kPiece) {
-    const std::size_t take = std::min(kPiece, count - first);
+  for (std::size_t first = 0; first < count; first += kScanned) {
+    const std::size_t take = std::min(kScanned, count - first);
     const auto [x, size] = elements.select(first, {room.data(), take}, threshold, found.data());
     for (std::size_t i = 0; i < size; ++i)
       chosen.push_back({static_cast<std::uint32_t>(first) + found[i], x[found[i]]});
@@ -102,8 +94,24 @@ std::uint32_t kth_magnitude(std::size_t k, std::span<const Element> elements) {
   return *kth;
 }
 
-// Leaves the k largest of more than k elements, 0 < k.
+// Adds the first `missing` zeros, or all.
+void add_zeros(Elements& elements, std::size_t count, std::size_t missing,
+               std::vector<Element>& chosen) {
+  const auto others = static_cast<std::ptrdiff_t>(chosen.size());
+  const std::size_t wanted = chosen.size() + missing;
+  for (std::size_t i = 0; i < count && chosen.size() < wanted; ++i) {
+    const float x = elements.at(i);
+    if (x == 0) chosen.push_back({static_cast<std::uint32_t>(i), x});
+  }
+  std::inplace_merge(chosen.begin(), chosen.begin() + others, chosen.end(),
+                     [](const Element& a, const Element& b) { return a.position < b.position; });
+}
+
+}  // namespace
+
 void keep_largest(std::size_t k, std::vector<Element>& elements) {
+  if (k == 0) elements.clear();
+  if (elements.size() <= k) return;
   // All above the k-th are kept, and the first ones that are equal to it.
   const std::uint32_t cut = kth_magnitude(k, elements);
   std::size_t above = 0;
@@ -120,37 +128,12 @@ void keep_largest(std::size_t k, std::vector<Element>& elements) {
   elements.resize(k);
 }
 
-// Adds the first `missing` zeros, or all.
-void add_zeros(Elements& elements, std::size_t count, std::size_t missing,
-               std::vector<Element>& chosen) {
-  const auto others = static_cast<std::ptrdiff_t>(chosen.size());
-  const std::size_t wanted = chosen.size() + missing;
-  for (std::size_t i = 0; i < count && chosen.size() < wanted; ++i) {
-    const float x = elements.at(i);
-    if (x == 0) chosen.push_back({static_cast<std::uint32_t>(i), x});
-  }
-  std::inplace_merge(chosen.begin(), chosen.begin() + others, chosen.end(),
-                     [](const Element& a, const Element& b) { return a.position < b.position; });
-}
-
-Positions positions_of(const std::vector<Element>& elements) {
+Positions positions_of(std::span<const Element> elements) {
   Positions positions;
   positions.reserve(elements.size());
   for (const Element& one : elements) positions.push_back(one.position);
   return positions;
 }
-
-template <class Add>
-double sum_of_parts(std::span<const float> x, const Add& add) {
-  constexpr std::size_t kPart = 4096;
-  double sum = 0;
-  for (std::size_t first = 0; first < x.size(); first += kPart) {
-    sum += add(x.data() + first, std::min(kPart, x.size() - first));
-  }
-  return sum;
-}
-
-}  // namespace
 
 std::vector<Element> select_largest(Elements& elements, std::size_t count, std::size_t k,
                                     Side side) {
@@ -165,50 +148,22 @@ std::vector<Element> select_largest(Elements& elements, std::size_t count, std::
   auto chosen = candidates(threshold, 2 * k);
   if (chosen.size() < k && threshold > 1) chosen = candidates(1, 2 * k);
   if (chosen.size() < k) add_zeros(elements, count, k - chosen.size(), chosen);
-  if (chosen.size() > k) keep_largest(k, chosen);
+  keep_largest(k, chosen);
   return chosen;
 }
 
-std::vector<Element> select_elements(std::span<const float> x, std::size_t k) {
+std::vector<Element> select_elements(std::span<const float> x, std::size_t k, Side side) {
   InMemory elements(x);
-  return select_largest(elements, x.size(), k);
+  return select_largest(elements, x.size(), k, side);
 }
 
-Positions select_largest(std::span<const float> x, std::size_t k, Side side) {
+Positions select_largest(std::span<const float> x, std::size_t k) {
+  return positions_of(select_elements(x, k));
+}
+
+std::vector<Element> select_reaching(std::span<const float> x, float threshold) {
   InMemory elements(x);
-  return positions_of(select_largest(elements, x.size(), k, side));
-}
-
-Positions select_reaching(std::span<const float> x, float threshold) {
-  InMemory elements(x);
-  return positions_of(reaching(elements, x.size(), std::bit_cast<std::uint32_t>(threshold), 0));
-}
-
-Positions select_about(std::span<const float> x, float threshold, std::size_t k) {
-  InMemory elements(x);
-  auto found = reaching(elements, x.size(), std::bit_cast<std::uint32_t>(threshold), 0);
-  if (2 * found.size() < k) return select_largest(x, k);
-  if (found.size() > 2 * k) keep_largest(k, found);
-  return positions_of(found);
-}
-
-double magnitude_sum(std::span<const float> x) {
-  return sum_of_parts(x, [](const float* part, std::size_t count) {
-    return static_cast<double>(kernels::absolute_sum(part, count));
-  });
-}
-
-double square_sum(std::span<const float> x) {
-  return sum_of_parts(x, [](const float* part, std::size_t count) {
-    return static_cast<double>(kernels::squared_sum(part, 1.0f, count));
-  });
-}
-
-float mean_at(std::span<const float> x, const Positions& positions) {
-  if (positions.empty()) return 0;
-  double sum = 0;
-  for (const std::uint32_t i : positions) sum += static_cast<double>(x[i]);
-  return static_cast<float>(sum / static_cast<double>(positions.size()));
+  return reaching(elements, x.size(), magnitude_bits(threshold), 0);
 }
 
 }  // namespace tersum::compressors
