@@ -192,9 +192,10 @@ __device__ inline void write_header(std::byte* payload, const PayloadHeader& hea
 }
 __device__ inline bool same_header(const std::byte* payload, const PayloadHeader& header) {
   const auto& found = *reinterpret_cast<const PayloadHeader*>(payload);
-  return found.wire_id == header.wire_id && found.wire_version == header.wire_version &&
-         found.flags == header.flags && found.body_bytes == header.body_bytes &&
-         found.count == header.count;
+  // With && each load would wait for the one before it.
+  return (found.wire_id == header.wire_id) & (found.wire_version == header.wire_version) &
+         (found.flags == header.flags) & (found.body_bytes == header.body_bytes) &
+         (found.count == header.count);
 }
 /// Keeps the first fault.
 __device__ inline void report_fault(std::uint32_t* fault, DecodeStatus::Fault what) {

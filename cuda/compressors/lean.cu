@@ -79,26 +79,34 @@ struct Decoding {
   std::uint32_t* fault;
 };
 
-/// x = this lane's block of payload `index`. False if that has a wrong header.
-template <class Codec>
-__device__ __forceinline__ bool decode_payload(const Decoding& job, std::size_t index,
-                                               typename Codec::Places& places, float (&x)[kBlock]) {
+/// Calls use(x) with this lane's block of payload `index`. All lanes of the warp call it.
+template <class Codec, class Use>
+__device__ __forceinline__ void decode_payload(const Decoding& job, std::size_t index,
+                                               typename Codec::Places& places, bool& is_right,
+                                               const Use& use) {
   const std::byte* const payload = job.sum.first + index * job.sum.stride;
   const std::byte* const body = payload + compressors::kHeaderBytes;
   const auto coded = Codec::load_block(body, job.layout, own_block());
   const lean::Seed seed = load_seed(body, job.layout);
-  const bool is_right = same_header(payload, job.header);
+  is_right &= same_header(payload, job.header);
   __syncwarp();
   places.set(seed, threadIdx.x % 32, false);
   places.set(seed, threadIdx.x % 32 + 32, false);
   __syncwarp();
-  Codec::decode_block(coded, job.layout.bits, places, seed, own_block(), x);
-  return is_right;
+  // If the two ways met before the block is used, nvcc would spill it from the registers.
+  float x[kBlock];
+  if (__ballot_sync(kAllLanes, !Codec::is_ordinary(coded)) == 0) {
+    Codec::template decode_block<true>(coded, job.layout.bits, places, seed, own_block(), x);
+    use(x);
+  } else {
+    Codec::template decode_block<false>(coded, job.layout.bits, places, seed, own_block(), x);
+    use(x);
+  }
 }
 
 /// Without kSums there is one payload and nothing to add it to, which takes far fewer registers.
 template <class Codec, DType kType, bool kSums>
-__global__ __launch_bounds__(kThreads, kSums ? 3 : 5) void decode_blocks(const Decoding job) {
+__global__ __launch_bounds__(kThreads, kSums ? 3 : Codec::kDecodersPerSm) void decode_blocks(const Decoding job) {
   __shared__ Stage stages[kWarps];
   __shared__ typename Codec::Places places[kWarps];
   const unsigned warp = threadIdx.x / 32;
@@ -106,16 +114,22 @@ __global__ __launch_bounds__(kThreads, kSums ? 3 : 5) void decode_blocks(const D
   if (tile.left == 0) return;
   const bool had_fault = *job.fault != 0;
   bool is_right = true;
-  float sum[kBlock];
+  const auto store = [&](const float (&x)[kBlock]) {
+    // Every warp sees every header, and any body is valid: so no pass has to check first.
+    if (!is_right && own_block() == 0) report_fault(job.fault, DecodeStatus::kHeader);
+    if (__ballot_sync(kAllLanes, had_fault || !is_right) == 0)
+      lean_tile::store(tile, stages[warp], x);
+  };
   if constexpr (kSums) {
+    float sum[kBlock];
 #pragma unroll
     for (float& value : sum) value = -0.0f;  // adding to it changes no bit
     if (job.sum.add) lean_tile::load(tile, stages[warp], sum);
     for (std::size_t index = 0; index < job.sum.payloads; ++index) {
-      float x[kBlock];
-      is_right &= decode_payload<Codec>(job, index, places[warp], x);
+      decode_payload<Codec>(job, index, places[warp], is_right, [&](const float (&x)[kBlock]) {
 #pragma unroll
-      for (int i = 0; i < kBlock; ++i) sum[i] = __fadd_rn(sum[i], x[i]);
+        for (int i = 0; i < kBlock; ++i) sum[i] = __fadd_rn(sum[i], x[i]);
+      });
     }
     if (job.factor == 0) {
 #pragma unroll
@@ -124,13 +138,10 @@ __global__ __launch_bounds__(kThreads, kSums ? 3 : 5) void decode_blocks(const D
 #pragma unroll
       for (float& value : sum) value = __fmul_rn(value, job.factor);
     }
+    store(sum);
   } else {
-    is_right = decode_payload<Codec>(job, 0, places[warp], sum);
+    decode_payload<Codec>(job, 0, places[warp], is_right, store);
   }
-  // Every warp sees every header, and any body is valid: so no pass has to check first.
-  if (!is_right && own_block() == 0) report_fault(job.fault, DecodeStatus::kHeader);
-  if (__ballot_sync(kAllLanes, had_fault || !is_right) != 0) return;
-  lean_tile::store(tile, stages[warp], sum);
 }
 
 /// Payloads of no elements are a header alone.

@@ -1,14 +1,14 @@
 // A block of lean with 3 or 4 bits, in the registers of one lane.
 #pragma once
 
-#include <cfloat>
-
 #include "cuda/compressors/lean_tile.cuh"
 
 namespace tersum::gpu::lean_tile {
 
 struct DitheredCodec {
   static constexpr int kWords = lean::kWords;
+  /// Thread blocks on a multiprocessor. With more, a decoder would spill registers.
+  static constexpr int kDecodersPerSm = 4;
 
   /// What all blocks of a payload share.
   struct alignas(16) Places {
@@ -86,17 +86,16 @@ struct DitheredCodec {
     return coded;
   }
 
+  /// The block is not masked, and no element of it can overflow.
+  static __device__ bool is_ordinary(const Coded& coded) { return coded.step < lean::kHugeStep; }
+
+  template <bool kIsOrdinary>
   static __device__ __forceinline__ void decode_block(Coded coded, int bits, const Places& places,
                                                       lean::Seed seed, std::size_t block,
                                                       float (&x)[kBlock]) {
     const std::uint32_t of_block = seed.of_block(block);
     const std::uint32_t step = coded.step & ~lean::kMasked;
-    if (step == 0 || step >= lean::kNotFinite) {
-#pragma unroll
-      for (float& value : x) value = float_of(step == 0 ? 0 : kPoisonBits);
-      return;
-    }
-    const int width = step == coded.step ? bits : bits - 1;
+    const int width = kIsOrdinary || step == coded.step ? bits : bits - 1;
     const float rounder = lean::kRounder + static_cast<float>(lean::centre(width));
 #pragma unroll
     for (int i = 0; i < kBlock; ++i) {
@@ -106,14 +105,13 @@ struct DitheredCodec {
       x[i] = __fsub_rn(__fsub_rn(code, rounder), places.dither(i, of_block));
     }
     hadamard(x);
+    scale_back(x, step, places.factors);
+    if constexpr (!kIsOrdinary) {
 #pragma unroll
-    for (int i = 0; i < kBlock; ++i)
-      x[i] = __fmul_rn(__fmul_rn(x[i], float_of(step << 16)), places.factors[i]);
-    if (coded.step < lean::kHugeStep) return;  // and so not masked
-#pragma unroll
-    for (int i = 0; i < kBlock; ++i) {
-      const bool is_zero = (coded.words[i % kWords] >> i / kWords & 1) != 0 && width != bits;
-      x[i] = is_zero ? 0.0f : fminf(fmaxf(x[i], -FLT_MAX), FLT_MAX);
+      for (int i = 0; i < kBlock; ++i) {
+        const bool is_zero = (coded.words[i % kWords] >> i / kWords & 1) != 0 && width != bits;
+        x[i] = finished(x[i], step, is_zero);
+      }
     }
   }
 

@@ -2,8 +2,6 @@
 // compressors/kernels/lean_narrow.cpp, in the same order, so the results are bitwise identical.
 #pragma once
 
-#include <cfloat>
-
 #include "compressors/wire/lean_narrow.hpp"
 #include "cuda/compressors/lean_tile.cuh"
 
@@ -11,6 +9,8 @@ namespace tersum::gpu::lean_tile {
 
 struct NarrowCodec {
   static constexpr int kHalf = kBlock / 2;
+  /// Thread blocks on a multiprocessor. With more, a decoder would spill registers.
+  static constexpr int kDecodersPerSm = 3;
 
   /// The part of the rotation that all blocks of a payload share.
   struct alignas(16) Places {
@@ -144,18 +144,17 @@ struct NarrowCodec {
     return coded;
   }
 
+  /// The block has no zeros, and no element of it can overflow.
+  static __device__ bool is_ordinary(const Coded& coded) { return coded.step < lean::kHugeStep; }
+
+  template <bool kIsOrdinary>
   static __device__ __forceinline__ void decode_block(const Coded& coded, int bits,
                                                       const Places& places, lean::Seed seed,
                                                       std::size_t block, float (&x)[kBlock]) {
     const std::uint32_t step = lean::narrow::step_of(coded.step);
-    if (step == 0 || step >= lean::kNotFinite) {
-#pragma unroll
-      for (float& value : x) value = float_of(step == 0 ? 0 : kPoisonBits);
-      return;
-    }
     const lean::narrow::Draws draws = lean::narrow::Draws::of(seed, block);
     const lean::narrow::Zeros zeros = lean::narrow::Zeros::read(
-        coded.step, bits == 1 ? coded.negative : coded.large, bits, draws);
+        kIsOrdinary ? 0 : coded.step, bits == 1 ? coded.negative : coded.large, bits, draws);
     const Levels levels(bits);
 #pragma unroll
     for (int i = 0; i < kBlock; ++i) x[i] = levels.of(has(coded.large, i), has(zeros.taken, i));
@@ -164,11 +163,11 @@ struct NarrowCodec {
     negate(x, draws.signs);
     turn<true>(x, places);
     hadamard<5>(x);
-    scale(x, places, float_of(step << 16));
-    if (coded.step < lean::kHugeStep) return;  // and so it has no zeros
-    clear(x, zeros.cleared);
+    scale_back(x, step, places.signs);
+    if constexpr (!kIsOrdinary) {
 #pragma unroll
-    for (float& value : x) value = fminf(fmaxf(value, -FLT_MAX), FLT_MAX);
+      for (int i = 0; i < kBlock; ++i) x[i] = finished(x[i], step, has(zeros.cleared, i));
+    }
   }
 
   static __device__ void store_block(const Coded& coded, const lean::Layout& layout,

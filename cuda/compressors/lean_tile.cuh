@@ -5,6 +5,8 @@
 
 #include <cuda_bf16.h>
 
+#include <cfloat>
+
 #include "compressors/wire/lean_format.hpp"
 #include "cuda/compressors/codec.cuh"
 
@@ -57,15 +59,18 @@ __device__ __noinline__ uint4 load_odd_piece(const Bits* first, unsigned at, std
   return make_uint4(words[0], words[1], words[2], words[3]);
 }
 
-template <class Bits>
-__device__ __noinline__ void store_odd_piece(Bits* first, unsigned at, std::size_t left,
-                                             uint4 piece) {
-  constexpr unsigned kPerWord = 4 / sizeof(Bits);
-  const std::uint32_t words[4] = {piece.x, piece.y, piece.z, piece.w};
-#pragma unroll
-  for (unsigned i = 0; i < 4 * kPerWord; ++i) {
-    if (at + i < left)
-      first[at + i] = static_cast<Bits>(words[i / kPerWord] >> (i % kPerWord * 16));
+/// Stores a pass at the end of an array, or of one that is not aligned. A call of a function in
+/// its place would make the decoders spill the block from their registers.
+template <DType kType>
+__device__ __forceinline__ void store_odd_pass(const Tile<kType>& tile, const Stage& stage,
+                                               int pass) {
+  using Bits = typename Tile<kType>::Bits;
+  constexpr unsigned kPerRow = 8 * Tile<kType>::kPerPiece;
+#pragma unroll 1
+  for (unsigned i = threadIdx.x % 32; i < 32 * kPerRow; i += 32) {
+    const unsigned at = i / kPerRow * kBlock + pass * kPerRow + i % kPerRow;
+    const auto* const row = reinterpret_cast<const std::byte*>(stage.pieces[i / kPerRow]);
+    if (at < tile.left) tile.first[at] = reinterpret_cast<const Bits*>(row)[i % kPerRow];
   }
 }
 
@@ -149,8 +154,7 @@ __device__ __forceinline__ void store(const Tile<kType>& tile, Stage& stage,
         __stcs(reinterpret_cast<uint4*>(tile.first + T::element(pass, turn)),
                T::moved(stage, turn));
     } else {
-      for (int turn = 0; turn < 8; ++turn)
-        store_odd_piece(tile.first, T::element(pass, turn), tile.left, T::moved(stage, turn));
+      store_odd_pass(tile, stage, pass);
     }
     __syncwarp();
   }
@@ -169,6 +173,21 @@ __device__ __forceinline__ void hadamard(float (&x)[kBlock]) {
       x[low + distance] = __fsub_rn(a, b);
     }
   }
+}
+
+/// x = x * step * sign, and +0 if the step is 0.
+__device__ __forceinline__ void scale_back(float (&x)[kBlock], std::uint32_t step,
+                                           const float (&signs)[kBlock]) {
+  const float zero = step == 0 ? 0.0f : -0.0f;  // adding -0 changes no bit
+#pragma unroll
+  for (int i = 0; i < kBlock; ++i)
+    x[i] = __fmaf_rn(__fmul_rn(x[i], float_of(step << 16)), signs[i], zero);
+}
+
+/// A decoded element of a block that may have zeros, overflow or be poisoned.
+__device__ __forceinline__ float finished(float value, std::uint32_t step, bool is_zero) {
+  if (step >= lean::kNotFinite) return float_of(kPoisonBits);
+  return is_zero ? 0.0f : fminf(fmaxf(value, -FLT_MAX), FLT_MAX);
 }
 
 /// The largest or the smallest magnitude, in four chains side by side. Ignores NaN.
