@@ -6,7 +6,6 @@
 
 #include "compressors/feedback.hpp"
 #include "compressors/kernels/convert.hpp"
-#include "compressors/state/common_state.hpp"
 #include "src/collectives/reduce.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/session/package_variables.hpp"
@@ -18,12 +17,6 @@ constexpr std::size_t kAlignment = 256;
 
 [[noreturn]] void refuse_unsupported(const std::string& what, const std::string& remedy) {
   throw Error(Code::Unsupported, "an elastic job cannot take " + what + ": " + remedy);
-}
-
-/// What the ranks' compressors have in common passes from epoch to epoch in host memory only.
-bool works_on_device(const Compressor& method) {
-  return runtime::has_device_form(method) && !method.traits().sends_changes &&
-         compressors::common_part(method.make_state(1).get()) == nullptr;
 }
 
 void note_stream(std::vector<Stream>& streams, Stream stream) {
@@ -57,7 +50,7 @@ LastingExchange::LastingExchange(const Communicator& alone, std::vector<Gradient
     parts_[g].first_step_with_estimates = method.spec().find("+ef21") != std::string::npos
                                               ? method.traits().dense_steps
                                               : std::numeric_limits<std::uint64_t>::max();
-    if (!parts_[g].is_on_device || !works_on_device(method)) continue;
+    if (!parts_[g].is_on_device || !runtime::has_device_form(method)) continue;
     gradients_[g].memory = MemoryType::Cuda;
     hash_ = hash_ * 31 + g;
   }
@@ -181,7 +174,7 @@ void LastingExchange::submit(std::size_t index, const Submitted& given, StepBuff
   if (given.data == nullptr) {
     made.resize(part.bytes);
     if (is_estimate && !made.empty()) {  // this estimate follows those of the others
-      const std::span<const float> mean = state_->common_sum(index);
+      const std::vector<float> mean = state_->common_sum(index);
       compressors::from_float(mean.data(), gradients_[index].dtype, made.data(), mean.size());
     }
   } else if (is_estimate && weight_ > 1 && part.bytes > 0) {

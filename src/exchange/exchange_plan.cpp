@@ -367,8 +367,8 @@ std::size_t ExchangePlan::residual_bytes_on_device() const {
   return bytes;
 }
 
-static std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
-                                                      const PlannedGradient& gradient) {
+std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
+                                               const PlannedGradient& gradient) {
   if (const auto* method = dynamic_cast<const RoundsCompressor*>(&compressor))
     return method->make_shaped_state(gradient.shape);
   return compressor.make_state(gradient.count);

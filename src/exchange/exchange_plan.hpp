@@ -56,6 +56,10 @@ struct PlannedGradient : Gradient {
 /// Returns whether its compressor is a dense quantiser that keeps no state, and is no mere cast.
 bool is_quantised_without_state(const PlannedGradient& gradient);
 
+/// Returns a new state of the gradient's method or reducer in host memory, or null if it keeps none.
+std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
+                                               const PlannedGradient& gradient);
+
 struct PlannedSlice : scheduler::Slice {
   std::vector<std::size_t> gradients;
   std::string keys;        ///< of its gradients, comma-separated

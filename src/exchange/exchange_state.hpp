@@ -79,11 +79,11 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// its own first, of which it also keeps what share_common_state() needs.
   enum class Source { Own, All, Survivor, Member };
   void load(std::span<const std::span<const std::byte>> saved, Source source);
-  /// Collective, in host memory, before the first step and set_step(). The compressors of all ranks
+  /// Collective, through host memory, before the first step and set_step(). The compressors of all ranks
   /// get the same common state, from those that have loaded theirs as members.
   void share_common_state(Communicator communicator, bool is_member);
-  /// The common sum of a gradient with +ef21 in host memory, until the next step ends.
-  std::span<const float> common_sum(std::size_t gradient);
+  /// The common sum of a gradient with +ef21.
+  std::vector<float> common_sum(std::size_t gradient);
   void scale_residuals(double factor);
   ExchangeStatistics statistics() const;
   /// How many steps there have been, if the next submit() begins another one.

@@ -8,9 +8,9 @@
 #include <string_view>
 
 #include "compressors/kernels/kernels.hpp"
-#include "compressors/state/common_state.hpp"
 #include "compressors/state/step_buffers.hpp"
 #include "src/exchange/checkpoints/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/common_state.hpp"
 #include "src/exchange/checkpoints/host_residuals.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
 #include "src/exchange/checkpoints/sum_residuals.hpp"
@@ -274,8 +274,7 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     const CompressorTraits& traits = gradient.method->traits();
     const bool is_residual = traits.keeps_gradients && !traits.sends_changes;
     Bytes kept;
-    if (source == Source::Member && is_saved &&
-        (compressors::common_part(state) || compressors::state_of_changes(traits, state)))
+    if (source == Source::Member && is_saved && CommonState(gradient, state).exists())
       kept.assign(found->second.state.begin(), found->second.state.end());
     if (same && is_saved) {
       const Remembered& there = found->second;

@@ -1,4 +1,6 @@
 // What the compressors of all ranks have in common, when the ranks have changed.
+#include "src/exchange/checkpoints/common_state.hpp"
+
 #include <algorithm>
 #include <functional>
 
@@ -67,14 +69,31 @@ void renew_sums(Communicator& communicator, const States& states, std::ptrdiff_t
 
 }  // namespace
 
+CommonState::CommonState(const PlannedGradient& gradient, CompressorState* state) : state_(state) {
+  const CompressorTraits& traits = gradient.method->traits();
+  if (gradient.is_compressed_on_device()) {
+    if (!gradient.has_state) return;
+    if (traits.aggregation != Aggregation::Rounds && !traits.sends_changes) return;
+    copy_ = state_on_host(*gradient.method, gradient);
+    state = copy_.get();
+  }
+  factors_ = compressors::common_part(state);
+  changes_ = compressors::state_of_changes(traits, state);
+  if (!exists()) copy_.reset();
+  if (copy_) copy_->load(state_->save());
+}
+
+void CommonState::write_back() const {
+  if (copy_) state_->load(copy_->save());
+}
+
 void ExchangeState::share_common_state(Communicator communicator, bool is_member) {
+  std::vector<CommonState> states;
   States common, of_changes;
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
-    CompressorState* const state = memory_->state(g);
-    if (StepBuffers* const part = compressors::common_part(state)) common.push_back(part);
-    const CompressorTraits& traits = plan_->gradients[g].method->traits();
-    if (StepBuffers* const whole = compressors::state_of_changes(traits, state))
-      of_changes.push_back(whole);
+    const CommonState& state = states.emplace_back(plan_->gradients[g], memory_->state(g));
+    if (state.factors() != nullptr) common.push_back(state.factors());
+    if (state.changes() != nullptr) of_changes.push_back(state.changes());
   }
   if (common.empty() && of_changes.empty()) return;
 
@@ -97,12 +116,13 @@ void ExchangeState::share_common_state(Communicator communicator, bool is_member
     spread(values, common, 0);
   }
   renew_sums(communicator, of_changes, holders, is_member);
+  for (const CommonState& state : states) state.write_back();
 }
 
-std::span<const float> ExchangeState::common_sum(std::size_t gradient) {
+std::vector<float> ExchangeState::common_sum(std::size_t gradient) {
   rounds_->settle();
-  const auto& state = dynamic_cast<const StepBuffers&>(*memory_->state(gradient));
-  return {state.current(compressors::ef21::kResult, 0), state.count()};
+  const CommonState state(plan_->gradients[gradient], memory_->state(gradient));
+  return joined({state.changes()}, compressors::ef21::kResult);
 }
 
 }  // namespace tersum
