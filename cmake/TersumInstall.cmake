@@ -42,7 +42,7 @@ install(DIRECTORY ${PROJECT_SOURCE_DIR}/docs DESTINATION ${CMAKE_INSTALL_DOCDIR}
 
 # Libraries outside the system's folders (an UCX of one's own) are found where they were at build time. That is a RUNPATH,
 # whatever the linker's default: LD_LIBRARY_PATH goes first, so a UCX that PyTorch needs from there is not hidden.
-foreach(target tersum tersum-bench tersum-status)
+foreach(target tersum tersum-bench tersum-run tersum-status)
   if(TARGET ${target})
     set_target_properties(${target} PROPERTIES INSTALL_RPATH_USE_LINK_PATH ON)
     target_link_options(${target} PRIVATE LINKER:--enable-new-dtags)

@@ -18,14 +18,26 @@ target_compile_definitions(tersum-info PRIVATE
   TERSUM_BUILD_SANITIZER="${TERSUM_SANITIZE}" TERSUM_BUILD_CUDA=${has_cuda})
 install(TARGETS tersum-info RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
-# tersum-run: starts processes and knows nothing else of Tersum, so it links none of its libraries.
-add_library(tersum_launcher STATIC run/job.cpp run/elastic.cpp run/child.cpp run/output.cpp
-  run/family.cpp run/guard.cpp run/shared_memory.cpp standard_streams.cpp
-  run/agent.cpp run/hosts.cpp run/launcher.cpp run/link.cpp run/relay.cpp)
-target_link_libraries(tersum_launcher PUBLIC tersum_include PRIVATE tersum_options CLI11::CLI11)
-target_include_directories(tersum_launcher PUBLIC ${TERSUM_ROOMS_DIR}/src)
+# The table of settings, for a program that must start without libtersum, UCX and OpenSSL. The linker drops the
+# functions of these files that need those.
+file(GLOB setting_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/src/base/setting_*.cpp)
+add_library(tersum_settings STATIC ${setting_sources} ../base/config.cpp ../base/algorithm.cpp
+  ../../transport/base/tcp_settings.cpp ../../transport/control/launch.cpp ../../transport/emulated/link.cpp)
+tersum_use_headers(tersum_settings PRIVATE tersum_runtime)
+target_compile_options(tersum_settings PRIVATE -ffunction-sections -fdata-sections "${TERSUM_QUICK_BUILD}")
+target_link_libraries(tersum_settings PRIVATE tersum_compressors tersum_options)
+target_link_options(tersum_settings INTERFACE LINKER:--gc-sections)
+
+# tersum-run. Whoever links tersum_launcher also links the settings: these, or those of libtersum.
+add_library(tersum_launcher STATIC run/job.cpp run/elastic.cpp run/child.cpp
+  run/family.cpp run/guard.cpp run/shared_memory.cpp run/signals.cpp standard_streams.cpp
+  run/agent.cpp run/hosts.cpp run/launcher.cpp run/remote.cpp
+  run/io/loop.cpp run/io/messages.cpp run/io/output.cpp run/io/relay.cpp run/io/writer.cpp)
+target_link_libraries(tersum_launcher PUBLIC tersum_include
+  PRIVATE tersum_options Boost::headers nlohmann_json::nlohmann_json Threads::Threads)
+target_include_directories(tersum_launcher PUBLIC ${TERSUM_ROOMS_DIR}/src PRIVATE ${TERSUM_ROOMS_DIR}/transport)
 add_executable(tersum-run tersum_run.cpp)
-target_link_libraries(tersum-run PRIVATE tersum_launcher tersum_options CLI11::CLI11)
+target_link_libraries(tersum-run PRIVATE tersum_launcher tersum_settings tersum_options CLI11::CLI11)
 install(TARGETS tersum-run RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-server

@@ -11,9 +11,9 @@
 #include <CLI/CLI.hpp>
 
 #include "src/tools/run/agent.hpp"
-#include "src/tools/run/child.hpp"
 #include "src/tools/run/job.hpp"
 #include "src/tools/run/launcher.hpp"
+#include "src/tools/run/settings.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/version.hpp"
 
@@ -101,7 +101,7 @@ class ElasticFlags {
     if (!listen_.empty()) {
       options_.port = port_of(listen_, job.ranks, "--listen");
       options_.host = listen_.substr(0, listen_.rfind(':'));
-      if (tersum::tools::inherited("TERSUM_SECRET", "").empty()) {
+      if (tersum::tools::read_setting("TERSUM_SECRET").empty()) {
         throw CLI::ValidationError("--listen",
                                    "set TERSUM_SECRET to the same value on all hosts, which this "
                                    "command makes: export TERSUM_SECRET=$(openssl rand -hex 32)");

@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 from namespaces import Cluster
+from ssh_site import Site
 
 
 @pytest.fixture
@@ -13,3 +14,9 @@ def cluster(tmp_path):
     assert shutil.which("nft"), "nftables is missing: scripts/setup.sh tests installs it"
     with contextlib.closing(Cluster(tmp_path)) as made:
         yield made
+
+
+@pytest.fixture
+def site(cluster):
+    assert os.path.exists("/usr/sbin/sshd"), "sshd is missing: scripts/setup.sh tests installs it"
+    return Site(cluster)

@@ -1,103 +1,24 @@
 """horovodrun and tersum-run start ranks on other hosts, through a real ssh and sshd."""
 
-import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from namespaces import PROGRAMS, PYTHON, wait_until
+from ssh_site import HOROVODRUN, TERSUM_RUN, TOOLS
 
-TOOLS = Path(os.environ["BUILD_UNDER_TEST"], "src/tools")
-HOROVODRUN, TERSUM_RUN = TOOLS / "horovodrun", TOOLS / "tersum-run"
 LAUNCHED = (*PYTHON, PROGRAMS / "launched.py")
 FOUR = ("-np", 4, "-H", "a:2,b:2")
 AWKWARD = ["two  words", 'it\'s "so"', "$HOME `id` $(id); * \\", "", "-np", "a\nb", "ü\udcff"]
-OF_THE_JOB = re.compile(rb"tersum-run|rank-guard|launched\.py|^ssh\0|^sleep\x00777")
 
 
-class Site:
-    """The hosts a and b with sshd, and a login host. Their root has a home and keys of its own."""
-
-    def __init__(self, cluster):
-        self.folder = cluster.folder
-        self.a, self.b, self.login = self.hosts = cluster.lan(3)
-        self.ssh = self.folder / "home/.ssh"
-        self.ssh.mkdir(parents=True)
-        for name in "id_ed25519", "host_key", "other_key":
-            keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.ssh / name]
-            subprocess.run(keygen, check=True)
-        shutil.copy(self.ssh / "id_ed25519.pub", self.ssh / "authorized_keys")
-        self.know_keys(a="host_key", b="host_key")
-        (self.ssh / "config").write_text("KexAlgorithms curve25519-sha256\n")
-        users = f"root:*:0:0::{self.ssh.parent}:/bin/sh\nsshd:*:100:65534::/run/sshd:/bin/false\n"
-        (self.folder / "passwd").write_text(users)
-        for host in self.hosts:
-            host.know("10.9.0.1", "a")
-            host.know("10.9.0.2", "b")
-            host.run(
-                "mount --bind passwd /etc/passwd; mount --bind /dev/null /etc/shadow\n"
-                "mount -t tmpfs none /etc/ssh; mount -t tmpfs none /run; mkdir /run/sshd"
-            )
-        server = [
-            "/usr/sbin/sshd",
-            "-De",
-            "-f/dev/null",
-            f"-h{self.ssh}/host_key",
-            "-p22",
-            "-p2222",
-        ]
-        for process in [host.start(*server, "-oStrictModes=no") for host in (self.a, self.b)]:
-            process.wait_for("0.0.0.0 port 22.")
-
-    def know_keys(self, **keys):
-        lines = [
-            f"{host},[{host}]:2222 {(self.ssh / f'{key}.pub').read_text()}"
-            for host, key in keys.items()
-        ]
-        (self.ssh / "known_hosts").write_text("".join(lines))
-
-    def launch(self, *command, on=None, **variables):
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        return (on or self.login).start(*command, PATH=path, SSH_AUTH_SOCK="", **variables)
-
-    def waiting_job(self, *options):
-        job = self.launch(*options, *FOUR, *LAUNCHED, TASK="wait", PYTHONUNBUFFERED=1)
-        wait_until(lambda: len(reports(job.output)) == 4, lambda: job.output)
-        return job
-
-    def processes(self, host):
-        """The command lines of the job's processes on a host, by their ids outside of it."""
-        found, namespace = {}, os.readlink(f"/proc/{host.pid}/ns/uts")
-        for folder in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):
-                if os.readlink(folder / "ns/uts") == namespace:
-                    found[int(folder.name)] = (folder / "cmdline").read_bytes()
-        return {
-            pid: line
-            for pid, line in found.items()
-            if OF_THE_JOB.search(line) and not line.startswith(b"nsenter")
-        }
-
-    def find(self, host, pattern):
-        return [pid for pid, line in self.processes(host).items() if re.search(pattern, line)]
-
-    def wait_until_clean(self):
-        def left():
-            return [line for host in self.hosts for line in self.processes(host).values()]
-
-        wait_until(lambda: not left(), left)
-
-
-@pytest.fixture
-def site(cluster):
-    assert os.path.exists("/usr/sbin/sshd"), "sshd is missing: scripts/setup.sh tests installs it"
-    return Site(cluster)
+def waiting_job(site, *options):
+    job = site.launch(*options, *FOUR, *LAUNCHED, TASK="wait", PYTHONUNBUFFERED=1)
+    wait_until(lambda: len(reports(job.output)) == 4, lambda: job.output)
+    return job
 
 
 def reports(output):
@@ -155,11 +76,62 @@ def test_no_rank_starts_unless_every_host_is_known_and_accepts_the_key(site):
     output = refusal("-np", 2, "-H", "a:2", "--network-interface=ib7")
     assert "node1: no network interface ib7" in output
     site.b.filter_input()
-    assert "b: it has not answered" in refusal("-np", 2, "-H", "b:2", "--start-timeout=1")
+    output = refusal("-np", 2, "-H", "b:2", "--start-timeout=1")
+    assert (
+        output == "tersum-run: cannot reach b: it has not answered in 1000 ms (--timeout-start)\n"
+    )
+
+
+def test_only_the_own_host_sees_the_shell_s_gpus_unless_they_are_given_to_all(site):
+    def gpus(*options):
+        program = ("sh", "-c", "echo ${CUDA_VISIBLE_DEVICES-all}")
+        job = site.launch(*options, "-np", 2, "-H", "localhost,b", *program, CUDA_VISIBLE_DEVICES=3)
+        return sorted(job.end().splitlines())
+
+    assert gpus(HOROVODRUN) == ["[0] 3", "[1] all"]
+    assert gpus(TERSUM_RUN, "--env", "CUDA_VISIBLE_DEVICES=5") == ["[0] 5", "[1] 5"]
+
+
+def test_the_agent_reads_settings_as_the_ranks_do_and_needs_no_library_of_theirs(site):
+    command = (TERSUM_RUN, "-n1", "-Hb", "printenv", "TERSUM_ROOT")
+    job = site.launch(*command, TERSUM_PORT_RANGE='"40000 - 40019"', TERSUM_INTERFACE="eth0\r")
+    assert job.end() == "[0] 10.9.0.2:40018\n"
+    output = site.launch(*command, TERSUM_PORT_RANGE="9-x").end(passes=False)
+    assert 'TERSUM_PORT_RANGE: "9-x" is not allowed' in output
+    needed = subprocess.run(["ldd", TERSUM_RUN], capture_output=True, text=True, check=True).stdout
+    assert not re.search("libtersum|libuc[pst]|libcuda", needed)
+
+
+def test_thirty_thousand_variables_arrive(site):
+    variables = {f"V{number}": number for number in range(30_000)}
+    output = site.launch(TERSUM_RUN, "-n1", "-Hb", "env", **variables).end()
+    found = re.findall(r"^\[0\] (V\d+)=(\d+)$", output, re.M)
+    assert {name: int(value) for name, value in found} == variables
+
+
+def test_a_login_may_print_a_banner_but_no_endless_one(site):
+    def login_prints(command):
+        key = (site.ssh / "id_ed25519.pub").read_text()
+        forced = f'command="{command}; eval $SSH_ORIGINAL_COMMAND"'
+        (site.ssh / "authorized_keys").write_text(f"{forced} {key}")
+        return site.launch(TERSUM_RUN, "-n1", "-Hb", "echo", "ran")
+
+    assert login_prints("printf welcome").end() == "welcome\n[0] ran\n"
+    output = login_prints(f"yes {'x' * 999}").end(passes=False)
+    assert output.count("cannot reach b: its login prints more than 16 MiB") == 1
+    site.wait_until_clean()
+
+
+@pytest.mark.parametrize("when", ["first", "last"])
+def test_a_failure_in_the_last_save_of_an_elastic_job_gives_the_exit_status(site, when):
+    rank = PROGRAMS.parents[1] / "multiprocess/elastic/ending_rank.py"
+    job = site.launch(TERSUM_RUN, "--elastic", "-n2", "-Ha,b", *PYTHON, rank, "elastic", when)
+    assert "exited with code 7" in job.end(passes=False)
+    assert job.child.returncode == 7
 
 
 def test_a_killed_rank_ends_all_hosts_and_the_secret_is_on_no_command_line(site):
-    job = site.waiting_job(TERSUM_RUN, "--timeout-kill=100")
+    job = waiting_job(site, TERSUM_RUN, "--timeout-kill=100")
     (secret,) = {rank["variables"]["TERSUM_SECRET"] for rank in reports(job.output)}
     lines = [line for host in site.hosts for line in site.processes(host).values()]
     assert len(secret) == 64 and not any(secret.encode() in line for line in lines)
@@ -171,7 +143,7 @@ def test_a_killed_rank_ends_all_hosts_and_the_secret_is_on_no_command_line(site)
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGKILL"])
 def test_an_interrupted_or_killed_launcher_ends_all_hosts(site, name):
-    job = site.waiting_job(HOROVODRUN)
+    job = waiting_job(site, HOROVODRUN)
     (launcher,) = site.find(site.login, rb"/tersum-run\0--horovod")
     os.kill(launcher, getattr(signal, name))
     assert ("KeyboardInterrupt" in job.end(passes=False)) == (name == "SIGINT")
@@ -179,9 +151,9 @@ def test_an_interrupted_or_killed_launcher_ends_all_hosts(site, name):
 
 
 def test_a_connection_that_falls_silent_ends_the_ranks_on_both_sides(site):
-    job = site.waiting_job(TERSUM_RUN, "--timeout-kill=100", "--timeout-host=2000")
+    job = waiting_job(site, TERSUM_RUN, "--timeout-kill=100", "--timeout-host=2000")
     site.b.run("ip link set eth0 down")
-    assert "lost the connection to b: it has been silent" in job.end(passes=False)
+    assert job.end(passes=False).count("lost the connection to b: it has been silent") == 1
     assert job.child.returncode == 255
     site.wait_until_clean()
 
@@ -189,17 +161,11 @@ def test_a_connection_that_falls_silent_ends_the_ranks_on_both_sides(site):
 @pytest.mark.soak
 @pytest.mark.parametrize("victim", ["ssh", "agent"])
 def test_a_killed_ssh_or_agent_ends_all_hosts(site, victim):
-    job = site.waiting_job(TERSUM_RUN, "--timeout-kill=100")
+    job = waiting_job(site, TERSUM_RUN, "--timeout-kill=100")
     where = (site.login, rb"\0--\0b\0") if victim == "ssh" else (site.b, rb"tersum-run\0--agent")
     os.kill(site.find(*where)[0], signal.SIGKILL)
     assert re.search("lost the connection to b|b: tersum-run was killed", job.end(passes=False))
     site.wait_until_clean()
-
-
-@pytest.mark.soak
-def test_a_slow_reader_of_the_output_loses_no_line_and_no_host(site):
-    command = f"{TERSUM_RUN} -n 2 -H a,b --timeout-host=1000 seq 1000000 | (sleep 4; wc -l)"
-    assert site.launch("bash", "-o", "pipefail", "-c", command).end() == "2000000\n"
 
 
 @pytest.mark.soak

@@ -1,8 +1,7 @@
 # tersum-run: its lines, and the whole program with real processes. tersum-info: its output.
 if(TERSUM_TOOLS)
   tersum_test(multiprocess_run_output_test
-    SOURCES run_output_test.cpp ${PROJECT_SOURCE_DIR}/src/tools/run/output.cpp LIBS tersum_include EVERYDAY)
-  target_include_directories(multiprocess_run_output_test PRIVATE ${TERSUM_ROOMS_DIR}/src)
+    SOURCES run_output_test.cpp LIBS tersum_launcher tersum_settings Boost::headers nlohmann_json::nlohmann_json EVERYDAY)
 
   add_executable(multiprocess_join_program join_program.cpp)
   target_link_libraries(multiprocess_join_program PRIVATE tersum_transport tersum_options)

@@ -1,14 +1,12 @@
-// Lines of tersum-run's ranks.
-#include <fcntl.h>
+// Lines of tersum-run's ranks, and the messages that carry them.
 #include <gtest/gtest.h>
-#include <signal.h>
-#include <unistd.h>
 
-#include <array>
-#include <random>
+#include <stdexcept>
 #include <string>
+#include <vector>
 
-#include "src/tools/run/output.hpp"
+#include "src/tools/run/io/messages.hpp"
+#include "src/tools/run/io/output.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -52,28 +50,29 @@ TEST(LinePrefixer, GivesTheSameHoweverBytesArrive) {
   }
 }
 
-TEST(OutputSink, WritesEverythingInOrderAndForgetsWhatNobodyReads) {
-  std::array<int, 2> pipe;
-  ASSERT_EQ(::pipe2(pipe.data(), O_CLOEXEC), 0);
-  OutputSink sink(pipe[1]);
-  std::string expected;
-  for (int i = 0; i < 2000; ++i) expected += std::to_string(i) + "\n";
-  sink.add(expected);
-  std::string got;
-  while (sink.backlog_bytes() > 0) {
-    sink.write_some();
-    std::array<char, 8192> chunk;
-    got.append(chunk.data(), static_cast<std::size_t>(::read(pipe[0], chunk.data(), chunk.size())));
+TEST(MessageReader, TellsMessagesFromOtherTextHoweverBytesArrive) {
+  const std::string awkward = std::string("\xff\0\n", 3) + encode({{"type", "beat"}});
+  const std::string message = encode({{"lines", to_bytes(awkward)}});
+  const std::string stream = "banner \x1eter" + message + "more\n" + message;
+  for (std::size_t step = 1; step <= stream.size(); ++step) {
+    MessageReader reader;
+    std::string other;
+    std::vector<std::string> got;
+    for (std::size_t at = 0; at < stream.size(); at += step) {
+      reader.add(stream.substr(at, step));
+      while (const auto next = reader.next(other)) got.push_back(text_in(next->at("lines")));
+    }
+    EXPECT_EQ(got, std::vector(2, awkward)) << step;
+    EXPECT_EQ(other, "banner \x1etermore\n") << step;
   }
-  EXPECT_EQ(got, expected);
-  ::close(pipe[0]);
-  ::signal(SIGPIPE, SIG_IGN);
-  sink.add("x");
-  sink.write_some();
-  EXPECT_EQ(sink.backlog_bytes(), 0u);
-  sink.add("y");
-  EXPECT_EQ(sink.backlog_bytes(), 0u);
-  ::close(pipe[1]);
+}
+
+TEST(MessageReader, RefusesAGiantMessageAtItsHeader) {
+  EXPECT_THROW(encode(to_bytes(std::string(kMaxMessageBytes, 'x'))), std::runtime_error);
+  MessageReader reader;
+  std::string other;
+  reader.add("\x1etersum-run:99999999");
+  EXPECT_THROW(reader.next(other), std::runtime_error);
 }
 
 }  // namespace

@@ -1,8 +1,7 @@
 #include "src/tools/run/agent.hpp"
 
-#include <algorithm>
-#include <cstdlib>
-#include <filesystem>
+#include <unistd.h>
+
 #include <iostream>
 #include <list>
 #include <sstream>
@@ -10,15 +9,19 @@
 
 #include "src/tools/run/child.hpp"
 #include "src/tools/run/hosts.hpp"
-#include "src/tools/run/link.hpp"
+#include "src/tools/run/io/messages.hpp"
 #include "src/tools/run/port.hpp"
+#include "src/tools/run/settings.hpp"
+#include "src/tools/run/signals.hpp"
+#include "transport/base/tcp_settings.hpp"
 
 namespace tersum::tools {
 namespace {
 
 /// Where other hosts reach this one. It is empty on the launcher's host, which cannot tell yet.
 std::string own_address(bool is_remote) {
-  const std::string interface = inherited("TERSUM_INTERFACE", inherited("HOROVOD_GLOO_IFACE", ""));
+  const std::string interface =
+      read_setting("TERSUM_INTERFACE", inherited("HOROVOD_GLOO_IFACE", ""));
   if (!interface.empty()) return address_of_interface(interface);
   if (!is_remote) return "";
   // The name that ssh was given may be an alias, or mean a gateway.
@@ -29,12 +32,12 @@ std::string own_address(bool is_remote) {
 
 /// Reserves `count` consecutive ports, inside TERSUM_PORT_RANGE if that is set.
 std::list<ReservedPort> reserve_ports(int count) {
-  int first = 20000, last = 32767;  // below those that Linux gives to outgoing connections
-  char dash = 0;
-  const std::string range = inherited("TERSUM_PORT_RANGE", "");
-  if (!range.empty()) std::istringstream(range) >> first >> dash >> last;
+  const auto range = transport::parse_port_range(read_setting("TERSUM_PORT_RANGE"));
+  // The usual ones lie below those that Linux gives to outgoing connections.
+  const int first = range.is_required ? range.first : 20000;
+  const int last = range.is_required ? range.last : 32767;
   // Ranks listen at the 99 ports after these, so jobs on the same host begin far apart.
-  const int start = range.empty() ? last - 100 - ::getpid() % 100 * 100 : std::min(last, 65535);
+  const int start = range.is_required ? last : last - 100 - ::getpid() % 100 * 100;
   std::list<ReservedPort> ports;
   for (int port = start; port >= first && std::ssize(ports) < count; --port) {
     try {
@@ -49,65 +52,68 @@ std::list<ReservedPort> reserve_ports(int count) {
                            std::to_string(last) + ". Set TERSUM_PORT_RANGE to another range");
 }
 
-void set_variable(const std::string& name, const std::string& value) {
-  ::setenv(name.c_str(), value.c_str(), 1);
+/// The address of a host as it stands before a port.
+std::string host_of(const Message& endpoint) {
+  const std::string address = endpoint.at("address");
+  return address.find(':') == std::string::npos ? address : "[" + address + "]";
 }
 
-int port_in(const std::string& endpoint) {
-  return std::stoi(endpoint.substr(endpoint.rfind(':') + 1));
+std::string with_port(const Message& endpoint, int offset) {
+  return host_of(endpoint) + ":" + std::to_string(endpoint.at("port").get<int>() + offset);
 }
 
-void apply_endpoints(const Message& endpoints, JobOptions& options) {
-  HostPart& part = *options.part;
-  const std::string& own = endpoints.at(options.elastic ? part.index : 0);
-  const std::string host = own.substr(0, own.rfind(':'));
-  if (options.elastic) {
-    options.elastic->host = host;
-    options.elastic->port = port_in(own);
+void apply_endpoints(const Message& endpoints, HostPart& part,
+                     std::optional<ElasticOptions>& elastic) {
+  if (elastic) {
+    elastic->host = host_of(endpoints.at(part.index));
+    elastic->port = endpoints.at(part.index).at("port");
     for (std::size_t i = 0; i < endpoints.size(); ++i) {
-      const std::string prefix = endpoints[i].substr(0, endpoints[i].rfind(':') + 1);
-      for (int rank = 0; rank < part.layout[i]; ++rank)
-        options.elastic->join.push_back(prefix + std::to_string(port_in(endpoints[i]) + rank));
+      for (int rank = 0; rank < part.layout.at(i); ++rank)
+        elastic->join.push_back(with_port(endpoints[i], rank));
     }
     return;
   }
-  part.root = own;
-  part.master_address = host.starts_with('[') ? host.substr(1, host.size() - 2) : host;
-  part.master_port = port_in(own) + 1;
+  part.root = with_port(endpoints.at(0), 0);
+  part.master_address = endpoints.at(0).at("address");
+  part.master_port = endpoints.at(0).at("port").get<int>() + 1;
+}
+
+/// Takes over the launcher's variables, ignored signals and directory.
+void adopt_surroundings(const Message& start) {
+  inherit(texts_in(start.at("variables")));
+  ignore_only(start.at("ignored_signals").get<std::vector<int>>());
+  const std::string directory = text_in(start.at("directory"));
+  if (::chdir(directory.c_str()) != 0)
+    throw std::system_error(errno, std::generic_category(), "cannot enter " + directory);
 }
 
 }  // namespace
 
 int run_agent(const std::string& version,
               const std::function<JobOptions(const std::vector<std::string>&)>& parse) try {
-  LauncherLink link;
-  const Message start = link.await();
-  if (start.at(1) != version)
-    throw std::runtime_error("this is " + version + ", but the launcher is " + start[1]);
-  const auto arguments = start.begin() + 7, variables = arguments + std::stol(start.at(6));
-  const bool is_remote = variables != start.end();  // the launcher's own host inherits them
-  for (auto entry = variables; entry != start.end(); ++entry)
-    set_variable(entry->substr(0, entry->find('=')), entry->substr(entry->find('=') + 1));
-  if (::chdir(start[2].c_str()) != 0)
-    throw std::system_error(errno, std::generic_category(), "cannot enter " + start[2]);
+  Inbox inbox;
+  const Message start = inbox.await();
+  if (const std::string other = start.at("version"); other != version)
+    throw std::runtime_error("this is " + version + ", but the launcher is " + other);
+  adopt_surroundings(start);
 
-  JobOptions options = parse({arguments, variables});
-  for (const auto& [name, value] : options.environment) set_variable(name, value);
+  JobOptions options = parse(texts_in(start.at("arguments")));
+  std::vector<std::string> given;
+  for (const auto& [name, value] : options.environment) given.push_back(name + "=" + value);
+  inherit(given);
   HostPart& part = options.part.emplace();
-  part.index = std::stoul(start[3]);
-  part.name = start[4];
-  part.link = &link;
-  std::istringstream layout(start[5]);
-  for (std::string ranks; std::getline(layout, ranks, ',');)
-    part.layout.push_back(std::stoi(ranks));
+  part.index = start.at("index");
+  part.name = text_in(start.at("name"));
+  part.layout = start.at("layout").get<std::vector<int>>();
+  part.inbox = &inbox;
   options.ranks = part.layout.at(part.index);
-  link.heartbeat = Heartbeat(options.host_timeout);
+  inbox.heartbeat = Heartbeat(options.host_timeout);
 
   const auto ports = reserve_ports(options.elastic ? options.ranks : 2);
-  const std::string port = std::to_string(ports.front().port());
-  std::cout << encode_answer("ready " + own_address(is_remote) + ":" + port) << std::flush;
-  const Message go = link.await();
-  apply_endpoints({go.begin() + 1, go.end()}, options);
+  const std::string address = own_address(start.at("is_remote"));
+  std::cout << encode({{"type", "ready"}, {"address", address}, {"port", ports.front().port()}})
+            << std::flush;
+  apply_endpoints(inbox.await().at("endpoints"), part, options.elastic);
   return run_job(options);
 } catch (const std::exception& error) {
   throw std::runtime_error(own_host_name() + ": " + error.what());

@@ -12,6 +12,7 @@
 #include <cstdlib>
 #include <string_view>
 #include <system_error>
+#include <unordered_map>
 
 namespace tersum::tools {
 namespace {
@@ -40,24 +41,25 @@ struct Pipe {
   int release(std::size_t end) { return std::exchange(ends[end], -1); }
 };
 
-std::vector<std::string> merged_environment(const ChildOptions& options) {
-  const auto& changes = options.environment;
+/// This process's variables and the `changes`. Of those with one name, the last change counts.
+std::vector<std::string> environment_with(const std::vector<std::string>& changes) {
+  const auto name_of = [](std::string_view entry) { return entry.substr(0, entry.find('=')); };
+  std::unordered_map<std::string_view, const std::string*> last;
+  for (const std::string& change : changes) last[name_of(change)] = &change;
   std::vector<std::string> merged;
   for (char** entry = environ; *entry; ++entry) {
-    const std::string_view text = *entry;
-    bool changed = false;
-    for (const auto& [name, value] : changes) {
-      changed |= text.starts_with(name) && text.substr(name.size(), 1) == "=";
-    }
-    if (!changed) merged.emplace_back(text);
+    if (!last.contains(name_of(*entry))) merged.emplace_back(*entry);
   }
-  for (std::size_t i = 0; i < changes.size(); ++i) {
-    bool again = false;  // the last one counts
-    for (std::size_t j = i + 1; j < changes.size(); ++j) {
-      again |= changes[j].first == changes[i].first;
-    }
-    if (!again) merged.push_back(changes[i].first + "=" + changes[i].second);
+  for (const std::string& change : changes) {
+    if (last[name_of(change)] == &change) merged.push_back(change);
   }
+  return merged;
+}
+
+std::vector<std::string> merged_environment(const ChildOptions& options) {
+  std::vector<std::string> changes;
+  for (const auto& [name, value] : options.environment) changes.push_back(name + "=" + value);
+  std::vector<std::string> merged = environment_with(changes);
   if (!options.python_path.empty()) {
     const std::string name = "PYTHONPATH=";
     const auto given = std::ranges::find_if(
@@ -98,6 +100,7 @@ void become(char* const* arguments, char* const* environment, const ChildOptions
     return;
   }
   ::signal(SIGPIPE, SIG_DFL);
+  for (const int signal : options.ignored_signals) ::signal(signal, SIG_IGN);
   sigset_t none;
   ::sigemptyset(&none);
   ::sigprocmask(SIG_SETMASK, &none, nullptr);
@@ -113,6 +116,15 @@ std::string inherited(const char* name, std::string otherwise) {
 
 std::vector<std::string> all_inherited() {
   return merged_environment({});
+}
+
+void inherit(const std::vector<std::string>& variables) {
+  // setenv() would search all variables for each one. Both lists must last as long as the process.
+  static auto& entries = *new std::vector<std::string>;
+  static auto& list = *new std::vector<char*>;
+  entries = environment_with(variables);
+  list = pointers(entries);
+  environ = list.data();
 }
 
 Child start_child(const ChildOptions& options) {

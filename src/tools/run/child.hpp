@@ -17,6 +17,7 @@ struct ChildOptions {
   bool inherit_stdin = false;   ///< otherwise /dev/null
   bool pipe_stdin = false;      ///< a pipe in place of /dev/null
   bool inherit_output = false;  ///< otherwise pipes
+  std::vector<int> ignored_signals;  ///< beside those that this process ignores
 };
 
 struct Child {
@@ -31,6 +32,9 @@ std::string inherited(const char* name, std::string otherwise);
 
 /// All variables of this process, as NAME=VALUE.
 std::vector<std::string> all_inherited();
+
+/// Sets these variables of this process, which are NAME=VALUE, in linear time. The last one counts.
+void inherit(const std::vector<std::string>& variables);
 
 /// Starts a process in a process group of its own (its id is the pid); it dies when the caller
 /// does. Signals are unblocked and SIGPIPE is as usual in it. Throws std::system_error with the

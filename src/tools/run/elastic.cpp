@@ -27,7 +27,7 @@ bool was_preempted(int wait_status) {
 
 }  // namespace
 
-ElasticSlots::ElasticSlots(const JobOptions& options, Writer say, Writer answer)
+ElasticSlots::ElasticSlots(const JobOptions& options, Say say, Answer answer)
     : options_(options),
       elastic_(options.elastic.value()),
       say_(std::move(say)),
@@ -149,7 +149,7 @@ void ElasticSlots::on_exit(int slot, int wait_status, int code, const std::strin
     return tell_ranks();
   }
   ending_.add(ended.reached, code);
-  answer_("ended " + std::to_string(ended.reached) + " " + std::to_string(code));
+  answer_({{"type", "ended"}, {"count", ended.reached}, {"code", code}});
   if (code == 0) return finish();
   ::kill(-ended.pid, SIGKILL);  // its helpers would pile up
   const bool is_replaced = !has_finished_ && !has_given_up_ && restarts_ < elastic_.max_restarts;
@@ -174,7 +174,8 @@ void ElasticSlots::look() {
   read_board();
   end_hung_ranks();
   const std::int64_t reached = std::ranges::max_element(slots_, {}, &Slot::reached)->reached;
-  if (std::exchange(answered_, reached) != reached) answer_("reached " + std::to_string(reached));
+  if (std::exchange(answered_, reached) != reached)
+    answer_({{"type", "reached"}, {"count", reached}});
   if (has_member() || has_finished_ || has_given_up_) return;
   if (std::ranges::any_of(slots_, &Slot::is_dismissed)) return;
   const auto waits = [](const Slot& slot) { return slot.start_at.has_value(); };

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "src/tools/run/child.hpp"
+#include "src/tools/run/io/messages.hpp"
 #include "src/tools/run/job.hpp"
 #include "src/tools/run/port.hpp"
 
@@ -50,11 +51,12 @@ class Ending {
 class ElasticSlots {
  public:
   using Clock = std::chrono::steady_clock;
-  using Writer = std::function<void(const std::string&)>;
+  using Say = std::function<void(const std::string&)>;
+  using Answer = std::function<void(const Message&)>;
 
   /// Throws std::system_error. `options` must have `elastic`, and outlive this.
-  /// `answer` takes what the launcher of several hosts must know: see link.hpp.
-  ElasticSlots(const JobOptions& options, Writer say, Writer answer);
+  /// `answer` takes what the launcher of several hosts must know.
+  ElasticSlots(const JobOptions& options, Say say, Answer answer);
   ~ElasticSlots();
   ElasticSlots(const ElasticSlots&) = delete;
   ElasticSlots& operator=(const ElasticSlots&) = delete;
@@ -97,7 +99,8 @@ class ElasticSlots {
 
   const JobOptions& options_;
   const ElasticOptions& elastic_;
-  const Writer say_, answer_;
+  const Say say_;
+  const Answer answer_;
   std::list<ReservedPort> ports_;
   std::vector<Slot> slots_;
   std::vector<std::string> elsewhere_;  // addresses of other launchers' ranks

@@ -1,7 +1,6 @@
 #include "src/tools/run/guard.hpp"
 
 #include <sys/prctl.h>
-#include <sys/signalfd.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -30,24 +29,23 @@ void rename() {
 
 }  // namespace
 
+bool is_ignored(int signal) noexcept {
+  struct sigaction action = {};
+  return ::sigaction(signal, nullptr, &action) == 0 && action.sa_handler == SIG_IGN;
+}
+
 sigset_t block_signals() {
+  ::signal(SIGCHLD, SIG_DFL);  // if it were ignored, no child would leave its exit code
   sigset_t set;
   ::sigemptyset(&set);
-  for (const int signal : kForwarded) ::sigaddset(&set, signal);
+  for (const int signal : kForwarded) {
+    if (!is_ignored(signal)) ::sigaddset(&set, signal);
+  }
   ::sigaddset(&set, kAbandoned);
   ::sigaddset(&set, SIGCHLD);
   ::sigaddset(&set, SIGTTOU);  // then a process in the background may write to any terminal
   ::sigprocmask(SIG_BLOCK, &set, nullptr);
   return set;
-}
-
-int watch_signals() {
-  const sigset_t set = block_signals();
-  ::signal(SIGPIPE, SIG_IGN);
-  const int descriptor = ::signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
-  if (descriptor < 0)
-    throw std::system_error(errno, std::generic_category(), "cannot watch signals");
-  return descriptor;
 }
 
 std::optional<int> guard() {
@@ -76,8 +74,10 @@ std::optional<int> guard() {
       }
       return WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
     }
-    const int signal = ::sigwaitinfo(&signals, nullptr);
-    if (signal > 0 && signal != SIGCHLD) ::kill(guarded, signal);
+    siginfo_t info{};
+    const int signal = ::sigwaitinfo(&signals, &info);
+    const sigval passed{.sival_int = 1 + (info.si_code == SI_QUEUE ? info.si_value.sival_int : 0)};
+    if (signal > 0 && signal != SIGCHLD) ::sigqueue(guarded, signal, passed);
   }
 }
 

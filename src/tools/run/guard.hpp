@@ -15,15 +15,16 @@ inline constexpr int kInterruptsToKill = 3;
 /// Comes when whoever guards this process is gone: end all that you have started.
 inline constexpr int kAbandoned = SIGALRM;
 
-/// Blocks these and SIGCHLD, so that they can be waited for, and returns them.
-sigset_t block_signals();
+bool is_ignored(int signal) noexcept;
 
-/// Blocks them, ignores SIGPIPE, and returns a non-blocking signalfd. Throws std::system_error.
-int watch_signals();
+/// Blocks these and SIGCHLD, so that they can be waited for, and returns them. One of kForwarded that
+/// is ignored, as under nohup, stays so.
+sigset_t block_signals();
 
 /// Goes on in a new process, where it returns nothing. The calling process hands it the signals
 /// that it gets, waits for its end, ends whatever it has left running, and returns its exit code
 /// (128 + signal if it was killed). If the calling process ends first, the new one gets kAbandoned.
+/// A signal that is handed on has the number of guards that it has passed as its value.
 /// It has a name and a process group of its own, so what is sent to the caller's does not hit it.
 /// Only for processes without threads.
 std::optional<int> guard();

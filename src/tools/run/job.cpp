@@ -1,9 +1,7 @@
 #include "src/tools/run/job.hpp"
 
-#include <poll.h>
 #include <signal.h>
 #include <sys/random.h>
-#include <sys/signalfd.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -21,10 +19,11 @@
 #include "src/tools/run/elastic.hpp"
 #include "src/tools/run/family.hpp"
 #include "src/tools/run/guard.hpp"
-#include "src/tools/run/link.hpp"
+#include "src/tools/run/io/relay.hpp"
 #include "src/tools/run/port.hpp"
-#include "src/tools/run/relay.hpp"
+#include "src/tools/run/settings.hpp"
 #include "src/tools/run/shared_memory.hpp"
+#include "src/tools/run/signals.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -37,7 +36,6 @@ constexpr auto kBetweenKills = 20ms;
 constexpr auto kBetweenLooks = 200ms;
 constexpr auto kHangs = 4s;  // without a sign of activity: a pause of a few seconds is none yet
 constexpr auto kMoment = 200ms;
-constexpr auto kOneRequest = 1s;
 // What tells a rank who it is: Tersum's variables, and PyTorch's.
 constexpr std::array<std::string_view, 4> kTersumPlace = {"TERSUM_RANK", "TERSUM_SIZE",
                                                           "TERSUM_LOCAL_RANK", "TERSUM_LOCAL_SIZE"};
@@ -74,16 +72,13 @@ class Job {
  public:
   Job(const JobOptions& options, HostPart part, const SharedMemoryFolder& shared_memory)
       : options_(options), part_(std::move(part)), shared_memory_(shared_memory) {}
-  ~Job() {
-    if (signals_ >= 0) ::close(signals_);
-  }
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
 
   int run();
 
  private:
-  enum class Stage { Running, Grace, Terminated, Killed };
+  enum class Stage { Running, Grace, Terminated, Killed, Over };
 
   void start_all();
   bool try_start(int rank);
@@ -92,10 +87,10 @@ class Job {
   bool replaces() const { return slots_ && stage_ == Stage::Running; }
   bool tend();
   void turn();
-  int poll_timeout() const;
-  void follow_launcher(bool has_input);
+  void follow_launcher();
+  void on_message(const Message& message);
   void abandon();
-  void on_signal();
+  void on_signal(int signal);
   void forward(int signal);
   bool reap();
   void on_exit(int rank, int wait_status);
@@ -103,11 +98,7 @@ class Job {
   void advance();
   void enter(Stage stage, Clock::duration until_next);
   bool any_running() const;
-  void write_backlog();
-  void say(const std::string& text) { relay_.say(part_.link ? part_.name + ": " + text : text); }
-  void answer(const std::string& text) {
-    if (part_.link) relay_.print(encode_answer(text));
-  }
+  void say(const std::string& text) { relay_.say(part_.inbox ? part_.name + ": " + text : text); }
   void set_failure(int code);
   /// The number of ranks on the first `hosts` hosts.
   int ranks_before(std::size_t hosts) const {
@@ -118,9 +109,9 @@ class Job {
   const JobOptions& options_;
   const HostPart part_;
   const SharedMemoryFolder& shared_memory_;
-  Relay relay_;
-  int signals_ = -1;
-  std::optional<Clock::time_point> terminated_at_;
+  Loop loop_;
+  Signals signals_{loop_, [this](int signal) { on_signal(signal); }};
+  Relay relay_{loop_, part_.inbox != nullptr};
   std::string name_, secret_;
   std::optional<ElasticSlots> slots_;
   std::vector<Rank> ranks_;
@@ -138,11 +129,12 @@ class Job {
 };
 
 int Job::run() {
-  signals_ = watch_signals();
+  std::unique_ptr<PipeReader> from_launcher;
+  if (part_.inbox) from_launcher = part_.inbox->listen(loop_);
   adopt_orphans();
   direct_ = options_.ranks == 1 && ::isatty(STDOUT_FILENO) == 1;
   direct_ |= options_.elastic && !options_.prefix;
-  direct_ &= !part_.link && options_.output_folder.empty();
+  direct_ &= !part_.inbox && options_.output_folder.empty();
   start_all();
   while (tend()) {
     // What the ranks have left behind ends with them.
@@ -152,31 +144,21 @@ int Job::run() {
     if (stage_ == Stage::Killed && !any_running() && !next_stage_) break;
     turn();
   }
-  relay_.finish();
-  write_backlog();
-  if (exit_code_ == 0 && relay_.report_lost_output()) {
-    exit_code_ = 1;
-    write_backlog();
-  }
-  return exit_code_;
-}
-
-void Job::write_backlog() {
+  stage_ = Stage::Over;
   next_stage_.reset();
-  if (abandoned_) next_stage_ = Clock::now() + kTermToKill;  // then a slow reader is not waited for
-  while (relay_.has_backlog() && (!next_stage_ || Clock::now() < *next_stage_)) turn();
+  return relay_.finish(exit_code_, [this] { turn(); });
 }
 
 void Job::start_all() {
   // Given ones are those of parameter servers, which are no ranks.
   const bool is_open = options_.elastic && !options_.elastic->host.empty();  // to other hosts
-  name_ = is_open ? inherited("TERSUM_JOB", "default") : job_name();
+  name_ = is_open && read_setting("TERSUM_JOB").empty() ? Config().job : job_name();
   secret_ = job_secret();
   ranks_.resize(static_cast<std::size_t>(options_.ranks));
   if (options_.elastic) {
     slots_.emplace(
         options_, [this](const std::string& text) { say(text); },
-        [this](const std::string& text) { answer(text); });
+        [this](const Message& message) { relay_.send(message); });
   }
   for (int rank = 0; !slots_ && rank < options_.ranks && try_start(rank);) ++rank;
 }
@@ -247,9 +229,11 @@ void Job::start(int rank) {
     child.python_path.append(child.python_path.empty() ? "" : ":").append(options_.torch);
   if (!shared_memory_.path().empty()) child.defaults = {{"UCX_POSIX_DIR", shared_memory_.path()}};
   // Ranks run in the background of a terminal, where reading from it would stop them.
-  child.inherit_stdin = (rank == 0 || slots_) && !part_.link && ::isatty(STDIN_FILENO) != 1;
+  child.inherit_stdin = (rank == 0 || slots_) && !part_.inbox && ::isatty(STDIN_FILENO) != 1;
   child.inherit_output = direct_;
-  RelayOptions output;
+  if (direct_) child.ignored_signals = {SIGTTOU};  // under `stty tostop`, writing would stop it
+  RankOutput output;
+  output.rank = rank;
   const std::string number = std::to_string(global(rank));
   if (options_.prefix) output.prefix.append("[").append(number).append("] ");
   if (!options_.output_folder.empty()) {
@@ -261,90 +245,70 @@ void Job::start(int rank) {
   const Child started = start_child(child);
   ranks_[static_cast<std::size_t>(rank)] = {started.pid, true};
   if (slots_) slots_->on_start(rank, started.pid);
-  if (!direct_) relay_.add(started, output);
-}
-
-int Job::poll_timeout() const {
-  if (!next_stage_) return replaces() ? static_cast<int>(kBetweenLooks.count()) : -1;
-  auto left = std::chrono::ceil<std::chrono::milliseconds>(*next_stage_ - Clock::now());
-  if (stage_ == Stage::Grace) left = std::min<std::chrono::milliseconds>(left, kBetweenLooks);
-  if (stage_ == Stage::Killed) left = std::min<std::chrono::milliseconds>(left, kBetweenKills);
-  return static_cast<int>(std::max<std::chrono::milliseconds::rep>(left.count(), 0));
+  output.pipes = {started.output, started.error};
+  if (!direct_) relay_.add(output);
 }
 
 void Job::turn() {
-  const bool is_linked = part_.link && !abandoned_;
-  std::vector<pollfd> polled{{signals_, POLLIN, 0}, {is_linked ? STDIN_FILENO : -1, POLLIN, 0}};
-  int timeout = poll_timeout();
-  if (is_linked && (timeout < 0 || timeout > part_.link->heartbeat.interval_ms()))
-    timeout = part_.link->heartbeat.interval_ms();
-  relay_.wait(polled, timeout);
-  if (polled[0].revents) on_signal();
-  if (is_linked) follow_launcher(polled[1].revents != 0);
+  Clock::duration longest = stage_ == Stage::Killed ? kBetweenKills : kBetweenLooks;
+  if (next_stage_) longest = std::min(longest, *next_stage_ - Clock::now());
+  if (part_.inbox) longest = std::min<Clock::duration>(longest, part_.inbox->heartbeat.interval());
+  loop_.wait(longest);
+  if (part_.inbox && !abandoned_) follow_launcher();
 }
 
-void Job::follow_launcher(bool has_input) {
-  LauncherLink& link = *part_.link;
-  if (has_input) link.read();
-  for (Message message; !(message = link.next()).empty();) {
-    if (message[0] == "signal") forward(std::stoi(message.at(1)));
-    if (message[0] == "finished" && slots_) slots_->finish();
-    if (message[0] != "failed" || stage_ != Stage::Running || !any_running()) continue;
-    exit_code_ = 1;
-    first_failure_ = last_active_ = Clock::now();
-    enter(Stage::Grace, options_.grace);
-  }
-  if (link.heartbeat.is_due()) answer("beat");
-  if (!link.is_broken()) return;
+void Job::follow_launcher() {
+  Inbox& inbox = *part_.inbox;
+  while (const auto message = inbox.next()) on_message(*message);
+  if (inbox.heartbeat.is_due()) relay_.send({{"type", "beat"}});
+  if (!inbox.is_broken()) return;
   if (exit_code_ == 0) exit_code_ = 1;
   abandon();
 }
 
+void Job::on_message(const Message& message) {
+  const Message& type = message.at("type");
+  if (type == "signal") signals_.add_from_launcher(message.at("number"));
+  if (type == "hold") relay_.hold(message.at("stream"), message.at("is_held"));
+  if (type == "finished" && slots_) slots_->finish();
+  if (type != "failed" || stage_ != Stage::Running || !any_running()) return;
+  exit_code_ = 1;
+  first_failure_ = last_active_ = Clock::now();
+  enter(Stage::Grace, options_.grace);
+}
+
 void Job::abandon() {
   abandoned_ = true;
-  enter(Stage::Killed, kTermToKill);
+  relay_.hurry();
+  if (stage_ != Stage::Over) enter(Stage::Killed, kTermToKill);
 }
 
 void Job::set_failure(int code) {
   exit_code_ = code;
-  answer("failed " + std::to_string(code));
+  relay_.send({{"type", "failed"}, {"code", code}});
 }
 
-void Job::on_signal() {
-  signalfd_siginfo info;
-  while (::read(signals_, &info, sizeof(info)) == sizeof(info)) {
-    if (info.ssi_signo == kAbandoned) {
-      if (part_.link && exit_code_ == 0) {
-        say("tersum-run was killed on this host");
-        set_failure(128 + SIGKILL);
-      }
-      abandon();
-    } else if (info.ssi_signo != SIGCHLD) {
-      forward(static_cast<int>(info.ssi_signo));
-    }
+void Job::on_signal(int signal) {
+  if (signal != kAbandoned) return forward(signal);
+  if (part_.inbox && exit_code_ == 0) {
+    say("tersum-run was killed on this host");
+    set_failure(128 + SIGKILL);
   }
+  abandon();
 }
 
 void Job::forward(int signal) {
-  // A service manager signals every process, and the guards pass theirs on: that is one request.
-  if (signal == SIGTERM) {
-    if (terminated_at_ && Clock::now() - *terminated_at_ < kOneRequest) return;
-    terminated_at_ = Clock::now();
-  }
-  if (replaces() && signal != SIGUSR1 && signal != SIGUSR2) {
+  // An agent's output never waits for the user, and it is the launcher that gives up on a reader.
+  if (asks_to_end(signal) && !part_.inbox) relay_.interrupt(signal);
+  if (replaces() && asks_to_end(signal)) {
     exit_code_ = 128 + signal;
     last_active_ = Clock::now();
     enter(Stage::Grace, options_.grace);
   }
-  if (!any_running()) {
-    // Only the reader of our output keeps us.
-    relay_.drop();
-    return;
-  }
   for (const Rank& rank : ranks_) {
     if (rank.running) ::kill(-rank.pid, signal);
   }
-  if (signal == SIGUSR1 || signal == SIGUSR2) return;
+  if (!asks_to_end(signal) || !any_running()) return;
   if (++interrupts_ >= kInterruptsToKill && stage_ < Stage::Killed) {
     say("interrupted again: killing all ranks");
     enter(Stage::Killed, kTermToKill);
@@ -369,6 +333,7 @@ bool Job::reap() {
 }
 
 void Job::on_exit(int rank, int wait_status) {
+  relay_.catch_up(rank);  // its last words come before ours
   const bool killed = WIFSIGNALED(wait_status);
   const int code = killed ? 128 + WTERMSIG(wait_status) : WEXITSTATUS(wait_status);
   const std::string how = killed ? "was killed by signal " + std::to_string(WTERMSIG(wait_status)) +
@@ -442,11 +407,13 @@ int run_guarded(const JobOptions& options) {
 }  // namespace
 
 std::string job_name() {
-  return inherited("TERSUM_JOB", "tersum-run-" + random_hex(8));
+  const std::string given = read_setting("TERSUM_JOB");
+  return given.empty() ? "tersum-run-" + random_hex(8) : given;
 }
 
 std::string job_secret() {
-  return inherited("TERSUM_SECRET", random_hex(32));
+  const std::string given = read_setting("TERSUM_SECRET");
+  return given.empty() ? random_hex(32) : given;
 }
 
 bool is_set_by_job(std::string_view variable) noexcept {
@@ -456,17 +423,21 @@ bool is_set_by_job(std::string_view variable) noexcept {
   return is_one_of(kTersumPlace) || is_one_of(kTorchPlace) || is_one_of(kJobVariables);
 }
 
-int run_job(const JobOptions& options) {
+int return_once(const std::function<int()>& run) {
   const pid_t caller = ::getpid();
   int exit_code = 1;
   try {
-    exit_code = run_guarded(options);
+    exit_code = run();
   } catch (const std::exception& error) {
     if (::getpid() == caller) throw;
     std::cerr << "tersum-run: " << error.what() << std::endl;
   }
   if (::getpid() != caller) ::_exit(exit_code);
   return exit_code;
+}
+
+int run_job(const JobOptions& options) {
+  return return_once([&] { return run_guarded(options); });
 }
 
 }  // namespace tersum::tools

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <chrono>
+#include <functional>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -19,7 +20,7 @@ struct ElasticOptions {
   std::chrono::milliseconds hang_timeout{600'000};
 };
 
-class LauncherLink;
+class Inbox;
 
 /// This host's part in a job of several hosts.
 struct HostPart {
@@ -29,7 +30,7 @@ struct HostPart {
   std::string root;         ///< HOST:PORT of rank 0
   std::string master_address;
   int master_port = 0;
-  LauncherLink* link = nullptr;
+  Inbox* inbox = nullptr;  ///< only an agent has one
 };
 
 struct JobOptions {
@@ -58,6 +59,10 @@ std::string job_secret();
 
 /// True if run_job() gives every rank a value of its own making for this variable.
 bool is_set_by_job(std::string_view variable) noexcept;
+
+/// Calls `run`, which may go on behind guards. Only the calling process returns its exit code: the
+/// others exit with theirs, at once, although a thread may still wait for a reader of the output.
+int return_once(const std::function<int()>& run);
 
 /// Runs the job and returns the exit code of tersum-run: 0, or the code of the first rank that
 /// failed (128 + signal if one ended it), or 127 (126) if the program does not exist (cannot be

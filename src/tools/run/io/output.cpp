@@ -1,10 +1,6 @@
-#include "src/tools/run/output.hpp"
-
-#include <unistd.h>
+#include "src/tools/run/io/output.hpp"
 
 #include <algorithm>
-#include <cerrno>
-#include <climits>
 
 namespace tersum::tools {
 namespace {
@@ -49,32 +45,6 @@ std::string LinePrefixer::finish() {
   std::string output;
   if (!line_.empty()) complete(output, "\n");
   return output;
-}
-
-void OutputSink::add(std::string_view text) {
-  if (!closed_) queue_ += text;
-}
-
-void OutputSink::write_some() {
-  // A pipe that poll() calls writable takes PIPE_BUF bytes at once.
-  const std::size_t count = std::min<std::size_t>(backlog_bytes(), PIPE_BUF);
-  const ssize_t written = ::write(descriptor_, queue_.data() + written_, count);
-  if (written >= 0) {
-    written_ += static_cast<std::size_t>(written);
-  } else if (errno != EAGAIN && errno != EINTR) {
-    closed_ = true;
-    error_ = errno == EPIPE ? 0 : errno;
-    drop();
-  }
-  if (written_ == queue_.size() || written_ > kMaxLineBytes) {
-    queue_.erase(0, written_);
-    written_ = 0;
-  }
-}
-
-void OutputSink::drop() noexcept {
-  queue_.clear();
-  written_ = 0;
 }
 
 }  // namespace tersum::tools
