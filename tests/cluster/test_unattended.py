@@ -231,6 +231,16 @@ def test_a_job_goes_on_when_its_reader_leaves(site):
     job.end()
 
 
+def test_an_elastic_job_without_prefixes_has_whole_lines_too(site):
+    ranks_do(site, "printf begun; mark began; await go; echo ' and ended'; mark printed; await end")
+    job = site.launch(TERSUM_RUN, "-n2", "--elastic", "--no-prefix", "sh", "rank.sh")
+    reached(site, "began")
+    allow(site, "go")
+    reached(site, "printed")
+    allow(site, "end")
+    assert job.end() == "begun and ended\n" * 2
+
+
 def test_one_log_of_both_streams_has_whole_lines_and_long_ones_are_cut_once(site):
     long_line = f"head -c {(1 << 20) + 7} /dev/zero | tr '\\0' x; echo"
     ranks_do(site, f"seq -f 'error %g' 20000 >&2 & seq -f 'output %g' 20000; {long_line}; wait")

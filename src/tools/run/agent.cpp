@@ -99,7 +99,9 @@ int run_agent(const std::string& version,
 
   JobOptions options = parse(texts_in(start.at("arguments")));
   std::vector<std::string> given;
-  for (const auto& [name, value] : options.environment) given.push_back(name + "=" + value);
+  given.reserve(options.environment.size());
+  for (const auto& [name, value] : options.environment)
+    given.emplace_back(name).append("=").append(value);
   inherit(given);
   HostPart& part = options.part.emplace();
   part.index = start.at("index");

@@ -132,8 +132,8 @@ int Job::run() {
   std::unique_ptr<PipeReader> from_launcher;
   if (part_.inbox) from_launcher = part_.inbox->listen(loop_);
   adopt_orphans();
-  direct_ = options_.ranks == 1 && ::isatty(STDOUT_FILENO) == 1;
-  direct_ |= options_.elastic && !options_.prefix;
+  direct_ = options_.ranks == 1 || (options_.elastic && !options_.prefix);
+  direct_ &= ::isatty(STDOUT_FILENO) == 1;
   direct_ &= !part_.inbox && options_.output_folder.empty();
   start_all();
   while (tend()) {
