@@ -1,6 +1,6 @@
 # Libraries from the distribution (or from prefixes given by CMAKE_PREFIX_PATH, ucx_ROOT, ...). Nothing is downloaded.
 find_package(Threads REQUIRED)
-find_package(Boost 1.74 REQUIRED)        # Asio: headers only
+find_package(Boost 1.74 REQUIRED)        # Asio, Spirit and the string algorithms: headers only
 list(APPEND CMAKE_MODULE_PATH ${CMAKE_CURRENT_LIST_DIR})
 find_package(ucx MODULE REQUIRED)        # 1.13 or newer: ucx::ucp, ucx::ucs
 find_package(OpenSSL REQUIRED)           # HMAC, TLS
@@ -10,15 +10,15 @@ pkg_check_modules(ZSTD REQUIRED IMPORTED_TARGET libzstd)
 find_package(nlohmann_json 3.10 REQUIRED)
 find_package(CLI11 REQUIRED)
 find_package(spdlog REQUIRED)
+find_package(fmt 9 REQUIRED)
 if(TERSUM_SPDLOG_HEADER_ONLY)
-  set(tersum_spdlog spdlog::spdlog_header_only $<TARGET_NAME_IF_EXISTS:fmt::fmt-header-only>)
+  set(tersum_fmt fmt::fmt-header-only)
+  set(tersum_spdlog spdlog::spdlog_header_only ${tersum_fmt})
   set(tersum_spdlog_files)
 else()
-  set(tersum_spdlog spdlog::spdlog)
-  set(tersum_spdlog_files $<TARGET_LINKER_FILE:spdlog::spdlog>)
-  if(TARGET fmt::fmt)  # under spdlog, in most distributions
-    list(APPEND tersum_spdlog_files $<TARGET_LINKER_FILE:fmt::fmt>)
-  endif()
+  set(tersum_fmt fmt::fmt)
+  set(tersum_spdlog spdlog::spdlog ${tersum_fmt})
+  set(tersum_spdlog_files $<TARGET_LINKER_FILE:spdlog::spdlog> $<TARGET_LINKER_FILE:fmt::fmt>)
 endif()
 
 # CUDA is optional; cuda/ says what it is used for.

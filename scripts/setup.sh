@@ -10,7 +10,7 @@ set -euo pipefail
 
 packages=(g++ cmake ninja-build ccache pkg-config python3-dev python3-venv
           libboost-dev libssl-dev libhwy-dev libzstd-dev
-          libspdlog-dev nlohmann-json3-dev libcli11-dev libeigen3-dev zlib1g-dev
+          libspdlog-dev libfmt-dev nlohmann-json3-dev libcli11-dev libeigen3-dev zlib1g-dev
           libgtest-dev libgmock-dev libbenchmark-dev libboost-context-dev iproute2)
 other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ -n "$other_ucx" ] || packages+=(libucx-dev)
@@ -24,7 +24,7 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ "${1:-}" != plots ] || packages=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
 # The same from conda-forge, for users without root or apt.
 conda_forge="cxx-compiler c-compiler cmake ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
-conda_forge+=" nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
+conda_forge+=" fmt nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
 
 # suggest_conda_forge <what is wrong>
 suggest_conda_forge() {

@@ -52,7 +52,7 @@ done
 # CUDA 12 runs on drivers from 550 on, beside any build of PyTorch. CUDA 13 would need 580.
 packages=("gxx_impl_$platform=12" "sysroot_$platform=2.28"
   cuda-version=12.9 cuda-nvcc-impl cuda-cudart-static cuda-nvtx-dev cuda-driver-dev
-  libboost-devel=1.84 libhwy=1.2 zstd spdlog=1.15 nlohmann_json cli11 openssl=3
+  libboost-devel=1.84 libhwy=1.2 zstd spdlog=1.15 fmt nlohmann_json cli11 openssl=3
   cmake ninja pkg-config ccache python=3.12 pip scikit-build-core auditwheel patchelf wheel)
 # The wheel is linked against the oldest that it may meet, and so runs with all newer ones.
 oldest_libstdcxx=libstdcxx-ng=7.5 oldest_ucx=ucx=1.13.1

@@ -71,7 +71,7 @@ add_dependencies(tersum tersum_tensorflow)
 # What most installed programs link: the runtime's headers, and the code in libtersum. With a copy of the runtime, each
 # would repeat all GPU code. They use internal functions, so they need the library of the same build.
 add_library(tersum_shared_runtime INTERFACE)
-target_link_libraries(tersum_shared_runtime INTERFACE tersum Threads::Threads ${CMAKE_DL_LIBS})
+target_link_libraries(tersum_shared_runtime INTERFACE tersum ${tersum_fmt} Threads::Threads ${CMAKE_DL_LIBS})
 tersum_use_headers(tersum_shared_runtime INTERFACE tersum_runtime)
 
 if(TERSUM_TOOLS)

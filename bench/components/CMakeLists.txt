@@ -4,7 +4,7 @@ add_executable(tersum-bench
   main.cpp changes.cpp compressors.cpp exchange.cpp join.cpp matcher.cpp reductions.cpp scheduler.cpp)
 target_link_libraries(tersum-bench
   PRIVATE tersum_runtime tersum_options benchmark::benchmark nlohmann_json::nlohmann_json CLI11::CLI11
-  ${CMAKE_DL_LIBS})
+  ${tersum_fmt} ${CMAKE_DL_LIBS})
 target_include_directories(tersum-bench PRIVATE ${PROJECT_SOURCE_DIR}/bench)
 if(TERSUM_BENCH)
   tersum_control_code(tersum-bench)

@@ -12,6 +12,7 @@
 #include "components/component.hpp"
 #include "json_file.hpp"
 #include "load_compressors.hpp"
+#include "src/tools/print.hpp"
 #include "tersum/version.hpp"
 
 namespace tersum::bench {
@@ -68,20 +69,20 @@ std::string machine() {
 nlohmann::ordered_json report(const Results& results) {
   const std::vector<double>& copies = results.by_name.at(kCopy).us;
   auto rows = nlohmann::ordered_json::array();
-  std::printf("%-48s %12s %7s %8s\n", "", "us", "noise", "copies");
+  tools::print("{:<48} {:>12} {:>7} {:>8}\n", "", "us", "noise", "copies");
   for (const std::string& name : results.names) {
     const Result& result = results.by_name.at(name);
     const double us = quantile(result.us, 0.5);
     const double noise = (quantile(result.us, 0.75) - quantile(result.us, 0.25)) / us;
     rows.push_back({{"name", name}, {"us", us}, {"noise", noise}});
-    std::printf("%-48s %12.3f %6.1f%%", name.c_str(), us, noise * 100);
+    tools::print("{:<48} {:>12.3f} {:>6.1f}%", name, us, noise * 100);
     if (result.on_gradient) {
       std::vector<double> ratios;  // to the copy in the same round
       for (std::size_t i = 0; i < copies.size(); ++i) ratios.push_back(result.us[i] / copies[i]);
       rows.back()["copies"] = quantile(ratios, 0.5);
-      std::printf(" %8.2f", quantile(ratios, 0.5));
+      tools::print(" {:>8.2f}", quantile(ratios, 0.5));
     }
-    std::printf("\n");
+    tools::print("\n");
   }
   return rows;
 }

@@ -3,6 +3,7 @@
 #include <sys/utsname.h>
 
 #include <algorithm>
+#include <boost/algorithm/string/join.hpp>
 #include <cstdint>
 #include <fstream>
 #include <limits>
@@ -23,12 +24,6 @@ std::string first_line(const char* file) {
   std::ifstream in(file);
   std::getline(in, line);
   return line.empty() ? "unknown" : line;
-}
-
-std::string joined(const std::set<std::string>& words, const std::string& separator) {
-  std::string text;
-  for (const std::string& word : words) text += (text.empty() ? "" : separator) + word;
-  return text;
 }
 
 /// Returns the `text` of every rank. A text may not hold a zero byte.
@@ -70,7 +65,7 @@ void find_transport(Communicator& communicator, Environment& environment) {
   communicator.all_reduce(&slowest, &slowest, 1, DType::Float64, ReduceOp::Min).wait();
   if (slowest < std::numeric_limits<double>::max()) environment.link_gbit_per_s = slowest * 8 / 1e9;
   std::set<std::string> names;
-  for (const std::string& text : gather_texts(communicator, joined(own, "\n"))) {
+  for (const std::string& text : gather_texts(communicator, boost::join(own, "\n"))) {
     std::istringstream lines(text);
     for (std::string name, route; std::getline(lines >> name >> std::ws, route);) {
       names.insert(name);
@@ -79,7 +74,7 @@ void find_transport(Communicator& communicator, Environment& environment) {
   }
   const std::string& setting = session.config().transport;
   if (names.empty()) names.insert(setting == "auto" ? "none" : setting);
-  environment.transport = joined(names, "+");
+  environment.transport = boost::join(names, "+");
 }
 
 /// A host has the name that TERSUM_HOST_ID gives it, or else its machine's.
@@ -136,7 +131,7 @@ std::string Environment::lines(const Options& options) const {
   if (!config.rate_limit.empty()) text << ", rate limit " << config.rate_limit;
   if (config.encrypt != "none") text << ", encryption " << config.encrypt;
   text << '\n';
-  if (!routes.empty()) text << "# routes: " << joined(routes, "; ") << '\n';
+  if (!routes.empty()) text << "# routes: " << boost::join(routes, "; ") << '\n';
   if (options.device && transport != "peer-memory" && host_count < ranks) {
     text << "# the GPUs of a host use each other's memory instead, where they can\n";
   }

@@ -1,7 +1,7 @@
 #include "perf/report.hpp"
 
 #include <algorithm>
-#include <cstdarg>
+#include <boost/algorithm/string/join.hpp>
 #include <cstdio>
 #include <cstring>
 #include <fstream>
@@ -9,6 +9,7 @@
 
 #include "perf/charts.hpp"
 #include "perf/gpu/device.hpp"
+#include "src/tools/print.hpp"
 #include "tersum/version.hpp"
 
 namespace tersum::perf {
@@ -20,21 +21,8 @@ double gigabytes_per_second(std::size_t bytes, double us) {
   return us > 0 ? static_cast<double>(bytes) / us / 1e3 : 0;
 }
 
-std::string formatted(const char* format, double value) {
-  char text[64];
-  std::snprintf(text, sizeof(text), format, value);
-  return text;
-}
-
 std::string short_number(double value) {
-  const std::string text = number_text(value);
-  return std::string(7 - std::min<std::size_t>(7, text.size()), ' ') + text;
-}
-
-std::string joined(const std::vector<std::string>& words) {
-  std::string text;
-  for (const std::string& word : words) text += (text.empty() ? "" : " ") + word;
-  return text;
+  return fmt::format("{:>7}", number_text(value));
 }
 
 /// Wrong elements; those of a size that was not checked are not known.
@@ -70,7 +58,7 @@ Report::Report(const Options& options, const Environment& environment, bool prin
       {"memory", options.device ? "cuda" : "host"},
       {"device", options.device ? device_name() : ""},
       {"graph", options.graph},
-      {"compressor", joined(options.compressors)},
+      {"compressor", boost::join(options.compressors, " ")},
       {"compressors", options.compressors},
       {"results", ordered_json::array()},
       {"slowest_rank", nullptr},
@@ -84,31 +72,29 @@ Report::Report(const Options& options, const Environment& environment, bool prin
   check_writable("--svg", options.svg);
 }
 
-void Report::print(const char* format, ...) {
+template <class... Values>
+void Report::print(fmt::format_string<Values...> format, Values&&... values) const {
   if (!prints_) return;
-  va_list arguments;
-  va_start(arguments, format);
-  std::vprintf(format, arguments);
-  va_end(arguments);
+  tools::print(format, std::forward<Values>(values)...);
   std::fflush(stdout);
 }
 
 void Report::header(const Peer& nccl) {
-  print("# tersum-perf %s: %d %s, tersum %s, UCX %s\n", options_.collective->name.data(),
+  print("# tersum-perf {}: {} {}, tersum {}, UCX {}\n", options_.collective->name,
         environment_.ranks, environment_.ranks == 1 ? "rank" : "ranks", version(),
-        environment_.ucx.c_str());
-  print("%s%s", environment_.lines(options_).c_str(), note_.c_str());
-  print("# iterations %d, warm-up %d, results %s; time: median of the slowest rank's\n",
+        environment_.ucx);
+  print("{}{}", environment_.lines(options_), note_);
+  print("# iterations {}, warm-up {}, results {}; time: median of the slowest rank's\n",
         options_.iterations, options_.warmup, options_.check ? "checked" : "not checked");
   if (options_.device && !options_.compressor.empty()) {
-    print("# %s; each call is waited for\n", device_name().c_str());
+    print("# {}; each call is waited for\n", device_name());
   } else if (options_.device) {
-    print("# %s; calls follow each other in a stream%s, timed in batches\n", device_name().c_str(),
+    print("# {}; calls follow each other in a stream{}, timed in batches\n", device_name(),
           options_.graph ? " as a CUDA graph" : "");
   }
   if (options_.compare_nccl) {
-    print("# against NCCL %s (%s), in turn on the same buffers; ratio: its time over ours\n",
-          nccl.version.c_str(), nccl.library.c_str());
+    print("# against NCCL {} ({}), in turn on the same buffers; ratio: its time over ours\n",
+          nccl.version, nccl.library);
     document_["nccl"] = {{"version", nccl.version}, {"library", nccl.library}};
   }
   if (!options_.compressor.empty()) print_compressor();
@@ -119,15 +105,14 @@ void Report::header(const Peer& nccl) {
 void Report::print_compressor() {
   std::string collective(options_.collective->name);
   std::replace(collective.begin(), collective.end(), '_', '-');
-  print("# compressor %s; bandwidths are those of an uncompressed %s in this time\n",
-        options_.all_compressors ? "all" : joined(options_.compressors).c_str(),
-        collective.c_str());
-  print("# dense: the time of the plain %s in %s; gain: that time over the compressed call's\n",
-        collective.c_str(), to_string(options_.dtype).data());
-  print("# ratio: the bytes of that %s in %s over those that were sent\n", collective.c_str(),
-        options_.collective->reduces ? "fp32" : to_string(options_.dtype).data());
+  print("# compressor {}; bandwidths are those of an uncompressed {} in this time\n",
+        options_.all_compressors ? "all" : boost::join(options_.compressors, " "), collective);
+  print("# dense: the time of the plain {} in {}; gain: that time over the compressed call's\n",
+        collective, to_string(options_.dtype));
+  print("# ratio: the bytes of that {} in {} over those that were sent\n", collective,
+        options_.collective->reduces ? "fp32" : to_string(options_.dtype));
   if (options_.delta) {
-    print("# %g %% of the weights change from call to call\n", 100 * options_.changed);
+    print("# {:g} % of the weights change from call to call\n", 100 * options_.changed);
   }
 }
 
@@ -136,10 +121,10 @@ void Report::print_titles() {
   const char* units = "#        (B)    (elements)                        ";
   const std::string unit = "(" + std::string(unit_.name) + ")";
   if (!options_.compressor.empty()) {
-    print("%s     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs", start);
-    print("    dense    gain%s%s%s\n", shows_link() ? "      link    ratio" : "",
+    print("{}     time eq.algbw eq.busbw  #wrong      wire    ratio    rel.L2   max.abs", start);
+    print("    dense    gain{}{}{}\n", shows_link() ? "      link    ratio" : "",
           shows_shapes_ ? "       shape" : "", shows_names() ? "  compressor" : "");
-    print("%s     (us) %s %s          (B/rank)%34s(us)%s\n", units, unit.c_str(), unit.c_str(), "",
+    print("{}     (us) {} {}          (B/rank){:>34}(us){}\n", units, unit, unit, "",
           shows_link() ? "          (B/host)   (link)" : "");
     return;
   }
@@ -149,19 +134,17 @@ void Report::print_titles() {
   const std::string column_units =
       "     (us) " + unit + " " + unit + (compare ? "           (us)               " : "       ");
   const int width = static_cast<int>(std::strlen(columns));
-  print("#%49s%*s%*s\n", "", -width, "             out-of-place", -width,
-        "               in-place");
-  print("%s%s%s\n", start, columns, columns);
-  print("%s%s%s\n", units, column_units.c_str(), column_units.c_str());
+  print("#{:49}{:<{}}{:<{}}\n", "", "             out-of-place", width, "               in-place",
+        width);
+  print("{}{}{}\n", start, columns, columns);
+  print("{}{}{}\n", units, column_units, column_units);
 }
 
 std::string Report::row_start(std::size_t size_bytes, std::size_t count) const {
   const bool reduces = options_.collective->reduces, rooted = options_.collective->rooted;
-  char text[128];
-  std::snprintf(text, sizeof(text), "%12zu  %12zu  %6s  %7s  %5d", size_bytes, count,
-                to_string(options_.dtype).data(), reduces ? to_string(options_.op).data() : "none",
-                rooted ? options_.root : -1);
-  return text;
+  return fmt::format("{:12}  {:12}  {:>6}  {:>7}  {:5}", size_bytes, count,
+                     to_string(options_.dtype), reduces ? to_string(options_.op) : "none",
+                     rooted ? options_.root : -1);
 }
 
 ordered_json Report::timing_json(std::size_t size_bytes, const Timing& timing, const char* prefix) {
@@ -179,17 +162,17 @@ ordered_json Report::timing_json(std::size_t size_bytes, const Timing& timing, c
 ordered_json Report::add_measurement(const Row& row,
                                      const std::optional<Measurement>& measurement) {
   if (!measurement) {
-    print("  %7s %8s %8s %6s", "N/A", "N/A", "N/A", "N/A");
-    if (options_.compare_nccl) print(" %7s %7s %6s", "N/A", "N/A", "N/A");
+    print("  {:>7} {:>8} {:>8} {:>6}", "N/A", "N/A", "N/A", "N/A");
+    if (options_.compare_nccl) print(" {:>7} {:>7} {:>6}", "N/A", "N/A", "N/A");
     return nullptr;
   }
   ordered_json json = timing_json(row.size_bytes, measurement->timing, "");
   json["wire_bytes_per_rank"] = measurement->wire_bytes;
   json["wrong"] = options_.check ? ordered_json(measurement->wrong) : ordered_json(nullptr);
   wrong_ += std::max<std::int64_t>(0, measurement->wrong);
-  print("  %s %8s %8s %6s", short_number(measurement->timing.median_us).c_str(),
-        bandwidth(json["algbw_gb_per_s"]).c_str(), bandwidth(json["busbw_gb_per_s"]).c_str(),
-        count_or_none(measurement->wrong).c_str());
+  print("  {} {:>8} {:>8} {:>6}", short_number(measurement->timing.median_us),
+        bandwidth(json["algbw_gb_per_s"]), bandwidth(json["busbw_gb_per_s"]),
+        count_or_none(measurement->wrong));
   if (measurement->nccl) add_comparison(*measurement, json);
   return json;
 }
@@ -204,12 +187,12 @@ void Report::add_comparison(const Measurement& measurement, ordered_json& json) 
                   {"p99_us", nccl.timing.p99_us},
                   {"wrong", options_.check ? ordered_json(nccl.wrong) : ordered_json(nullptr)},
                   {"ratio", ratio}};
-  print(" %s %s %6s", short_number(nccl.timing.median_us).c_str(), short_number(ratio).c_str(),
-        count_or_none(nccl.wrong).c_str());
+  print(" {} {} {:>6}", short_number(nccl.timing.median_us), short_number(ratio),
+        count_or_none(nccl.wrong));
 }
 
 void Report::add(const Row& row) {
-  print("%s", row_start(row.size_bytes, row.count).c_str());
+  print("{}", row_start(row.size_bytes, row.count));
   ordered_json out_of_place = add_measurement(row, row.out_of_place);
   ordered_json in_place = add_measurement(row, row.in_place);
   print("\n");
@@ -221,8 +204,8 @@ void Report::add(const Row& row) {
 
 void Report::add(const std::string& spec, std::size_t asked_bytes, const CompressedResult& result) {
   if (!result.left_out.empty()) {
-    print("# left out: %zu bytes%s, because %s\n", asked_bytes,
-          shows_names() ? (" with " + spec).c_str() : "", result.left_out.c_str());
+    print("# left out: {} bytes{}, because {}\n", asked_bytes, shows_names() ? " with " + spec : "",
+          result.left_out);
     document_["left_out"].push_back(
         {{"compressor", spec}, {"size_bytes", asked_bytes}, {"reason", result.left_out}});
     return;
@@ -254,22 +237,19 @@ void Report::add(const std::string& spec, std::size_t asked_bytes, const Compres
 void Report::print_row(const std::string& spec, std::size_t bytes, const CompressedResult& result,
                        const ordered_json& json) {
   const auto checked = [&](const std::string& text) { return options_.check ? text : "N/A"; };
-  print("%s  %s %8s %8s %7s %9.0f %8.2f %9s %9s", row_start(bytes, result.layout.part).c_str(),
-        short_number(result.timing.median_us).c_str(),
-        bandwidth(json["equivalent_algbw_gb_per_s"]).c_str(),
-        bandwidth(json["equivalent_busbw_gb_per_s"]).c_str(),
-        checked(std::to_string(result.wrong)).c_str(), result.wire_bytes, result.ratio,
-        checked(formatted("%.2e", result.relative_l2_error)).c_str(),
-        checked(formatted("%.2e", result.max_abs_error)).c_str());
-  print("  %s %s", short_number(result.dense_us).c_str(), short_number(result.gain()).c_str());
-  if (shows_link()) print(" %9.0f %8.2f", result.link_bytes, result.link_ratio);
+  print("{}  {} {:>8} {:>8} {:>7} {:>9.0f} {:>8.2f} {:>9} {:>9}",
+        row_start(bytes, result.layout.part), short_number(result.timing.median_us),
+        bandwidth(json["equivalent_algbw_gb_per_s"]), bandwidth(json["equivalent_busbw_gb_per_s"]),
+        checked(std::to_string(result.wrong)), result.wire_bytes, result.ratio,
+        checked(fmt::format("{:.2e}", result.relative_l2_error)),
+        checked(fmt::format("{:.2e}", result.max_abs_error)));
+  print("  {} {}", short_number(result.dense_us), short_number(result.gain()));
+  if (shows_link()) print(" {:>9.0f} {:>8.2f}", result.link_bytes, result.link_ratio);
   const std::vector<std::size_t>& shape = result.layout.shape;
   if (shows_shapes_) {
-    print(" %11s", shape.empty()
-                       ? "-"
-                       : (std::to_string(shape[0]) + "x" + std::to_string(shape[1])).c_str());
+    print(" {:>11}", shape.empty() ? "-" : fmt::format("{}x{}", shape[0], shape[1]));
   }
-  print("%s\n", shows_names() ? ("  " + spec).c_str() : "");
+  print("{}\n", shows_names() ? "  " + spec : "");
 }
 
 void Report::add(const SlowestRank& slowest, std::size_t bytes) {
@@ -281,9 +261,9 @@ void Report::add(const SlowestRank& slowest, std::size_t bytes) {
                                {"bytes", bytes},
                                {"median_us", slowest.median_us},
                                {"times_us", slowest.times_us}};
-  print("# Slowest rank : %s%d on %s takes %s to exchange %zu bytes; the median is %s\n",
-        slowest.stands_out ? "" : "none stands out; rank ", slowest.rank, host.name.c_str(),
-        time_text(slowest.times_us[rank]).c_str(), bytes, time_text(slowest.median_us).c_str());
+  print("# Slowest rank : {}{} on {} takes {} to exchange {} bytes; the median is {}\n",
+        slowest.stands_out ? "" : "none stands out; rank ", slowest.rank, host.name,
+        time_text(slowest.times_us[rank]), bytes, time_text(slowest.median_us));
   if (slowest.stands_out && environment_.host_count > 1) {
     print("# tersum-perf links shows which hosts and links are slow\n");
   }
@@ -292,13 +272,12 @@ void Report::add(const SlowestRank& slowest, std::size_t bytes) {
 bool Report::finish() {
   const double average = bus_count_ > 0 ? bus_sum_ / bus_count_ : 0;
   if (environment_.ranks == 2) print("# Slowest rank : it takes three ranks to tell\n");
-  print("# Out of bounds values : %lld %s\n", static_cast<long long>(wrong_),
-        wrong_ == 0 ? "OK" : "FAILED");
-  print("# Avg %sbus bandwidth : %s %s\n#\n", options_.compressor.empty() ? "" : "equivalent ",
-        bandwidth(average).c_str(), unit_.name);
+  print("# Out of bounds values : {} {}\n", wrong_, wrong_ == 0 ? "OK" : "FAILED");
+  print("# Avg {}bus bandwidth : {} {}\n#\n", options_.compressor.empty() ? "" : "equivalent ",
+        bandwidth(average), unit_.name);
   if (!ratios_.empty()) {
     std::sort(ratios_.begin(), ratios_.end());
-    print("# NCCL's time over ours: least %.2f, median %.2f\n#\n", ratios_.front(),
+    print("# NCCL's time over ours: least {:.2f}, median {:.2f}\n#\n", ratios_.front(),
           ratios_[ratios_.size() / 2]);
   }
   if (prints_ && !options_.json.empty()) {

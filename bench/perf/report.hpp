@@ -1,6 +1,8 @@
 // What rank 0 prints, and the same as JSON and as charts.
 #pragma once
 
+#include <fmt/format.h>
+
 #include <cstddef>
 #include <cstdint>
 #include <nlohmann/json.hpp>
@@ -61,7 +63,8 @@ class Report {
   bool finish();
 
  private:
-  void print(const char* format, ...) __attribute__((format(printf, 2, 3)));
+  template <class... Values>
+  void print(fmt::format_string<Values...> format, Values&&... values) const;
   void print_compressor();
   void print_titles();
   void print_row(const std::string& spec, std::size_t bytes, const CompressedResult& result,

@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "perf/options.hpp"
+#include "src/tools/print.hpp"
 #include "src/tools/run/job.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "transport/control/launch.hpp"
@@ -40,7 +41,7 @@ inline int start_ranks(int ranks, const char* flag, bool on_gpus,
   if (ranks == 0) {
     const auto cores = static_cast<int>(std::thread::hardware_concurrency());
     job.ranks = std::clamp(on_gpus ? gpus_of_this_host() : cores / 2, 2, 8);
-    std::printf("# No launcher and no %s: starting %d ranks on this host\n", flag, job.ranks);
+    tools::print("# No launcher and no {}: starting {} ranks on this host\n", flag, job.ranks);
     std::fflush(stdout);
   }
   job.prefix = false;

@@ -1,26 +1,21 @@
 // How tables and charts write numbers and rates.
 #pragma once
 
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <array>
 #include <cmath>
-#include <cstdio>
 #include <string>
 
 namespace tersum::perf {
 
 /// Writes at least three significant digits, or as many as fit seven characters. Only 0 reads as 0.
 inline std::string number_text(double value) {
-  std::array<char, 32> text{};
-  if (value >= 9999999 || (value > 0 && value < 1e-4)) {
-    std::snprintf(text.data(), text.size(), "%.1e", value);
-    return text.data();
-  }
+  if (value >= 9999999 || (value > 0 && value < 1e-4)) return fmt::format("{:.1e}", value);
   int decimals = value >= 1000 ? 0 : value >= 100 ? 1 : 2;
   if (value > 0 && value < 1)
     decimals = std::min(5, 2 - static_cast<int>(std::floor(std::log10(value))));
-  std::snprintf(text.data(), text.size(), "%.*f", decimals, value);
-  return text.data();
+  return fmt::format("{:.{}f}", value, decimals);
 }
 
 struct RateUnit {

@@ -1,8 +1,8 @@
 #include "src/delta/memory.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <array>
-#include <cstdio>
 #include <utility>
 
 #include "src/delta/site.hpp"
@@ -15,9 +15,7 @@ std::string amount_of_memory(std::uint64_t bytes) {
   const auto [unit, name] = size >= 1e9   ? std::pair(1e9, "GB")
                             : size >= 1e6 ? std::pair(1e6, "MB")
                                           : std::pair(1e3, "kB");
-  std::array<char, 32> text{};
-  (void)std::snprintf(text.data(), text.size(), "%.1f %s", size / unit, name);
-  return text.data();
+  return fmt::format("{:.1f} {}", size / unit, name);
 }
 
 }  // namespace

@@ -1,7 +1,8 @@
 #include "src/engine/stall_monitor.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <cstdio>
 
 #include "src/engine/engine.hpp"
 #include "src/engine/failure_propagator.hpp"
@@ -22,9 +23,7 @@ constexpr std::size_t kMostAnswers = 8;      // that are kept of one operation
 constexpr int kLastRounds = 100;             // of messages, before a rank is called hung
 
 std::string seconds_text(Clock::duration duration) {
-  char text[32];
-  std::snprintf(text, sizeof(text), "%.1f s", std::chrono::duration<double>(duration).count());
-  return text;
+  return fmt::format("{:.1f} s", std::chrono::duration<double>(duration).count());
 }
 
 std::chrono::milliseconds in_milliseconds(Clock::duration duration) {

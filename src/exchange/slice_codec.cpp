@@ -1,7 +1,8 @@
 #include "src/exchange/slice_codec.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <cstdio>
 #include <cstring>
 #include <string>
 #include <utility>
@@ -117,14 +118,11 @@ std::string note_on_sums(const SliceJob& job, int ranks) {
     return {};
   const auto payload = static_cast<double>(bodies_of(*job.compressor, whole_parts(job)));
   const double most = static_cast<double>(job.count() * sizeof(float)) / (ranks - 1);
-  char text[400];
-  std::snprintf(
-      text, sizeof(text),
-      "with %s the payloads of %d ranks would be more bytes than the gradient itself, so "
-      "sums travel instead, which saves about half of a dense exchange at most; %.2g times "
+  return fmt::format(
+      "with {} the payloads of {} ranks would be more bytes than the gradient itself, so "
+      "sums travel instead, which saves about half of a dense exchange at most; {:.2g} times "
       "as many elements, or fewer, save more (a smaller ratio)",
-      job.compressor->spec().c_str(), ranks, most / payload);
-  return text;
+      job.compressor->spec(), ranks, most / payload);
 }
 
 std::size_t message_bytes(const SliceJob& job, int ranks, int rank) {

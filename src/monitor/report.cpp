@@ -3,7 +3,7 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
+#include <boost/asio/ip/host_name.hpp>
 #include <limits>
 #include <map>
 #include <nlohmann/json.hpp>
@@ -177,8 +177,6 @@ std::string rank_report(runtime::Engine& engine, int rank, Periods periods,
                         const std::set<int>& silent) {
   const Activity now = engine.activity();
   const Counters& counters = engine.counters();
-  std::array<char, 256> host{};
-  (void)::gethostname(host.data(), host.size() - 1);
   Json late = Json::array(), heard = Json::array();
   for (const auto& [peer, reason] : now.late) late.push_back({{"rank", peer}, {"reason", reason}});
   for (const auto& [peer, last] : now.heard) {
@@ -190,7 +188,7 @@ std::string rank_report(runtime::Engine& engine, int rank, Periods periods,
   return text_of(
       {{"rank", rank},
        {"state", now.failure.is_ok() ? state : "failed"},
-       {"host", host.data()},
+       {"host", boost::asio::ip::host_name()},
        {"pid", ::getpid()},
        {"step", counters.step.load()},
        {"call", call_facts(now.call, "seconds")},

@@ -1,8 +1,9 @@
 #include "src/planner/forecast.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <cctype>
-#include <cstdio>
 #include <span>
 
 #include "src/planner/widths.hpp"
@@ -61,9 +62,7 @@ std::string listed(const std::vector<std::string>& settings) {
 }
 
 std::string in_ms(double ms) {
-  char text[32];
-  std::snprintf(text, sizeof text, ms < 10 ? "%.1f" : "%.0f", ms);
-  return text;
+  return fmt::format("{:.{}f}", ms, ms < 10 ? 1 : 0);
 }
 
 double in_milliseconds(Time time) {

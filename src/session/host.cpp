@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
+#include <boost/asio/ip/host_name.hpp>
 #include <fstream>
 #include <limits>
 #include <optional>
@@ -99,9 +99,7 @@ std::string machine_id() {
     std::error_code unknown;
     id += std::filesystem::read_symlink(space, unknown).string() + ":";
   }
-  std::array<char, 256> name{};
-  (void)::gethostname(name.data(), name.size() - 1);
-  return id + name.data();
+  return id + boost::asio::ip::host_name();
 }
 
 cpu_set_t cores_listed_in(const std::filesystem::path& file) {

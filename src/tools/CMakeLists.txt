@@ -47,7 +47,7 @@ install(TARGETS tersum-server RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 
 # tersum-status: it shares an Asio context with the transport, so both must be in one binary. It takes no GPU code.
 add_executable(tersum-status tersum_status.cpp standard_streams.cpp)
-target_link_libraries(tersum-status PRIVATE tersum_runtime tersum_options CLI11::CLI11
+target_link_libraries(tersum-status PRIVATE tersum_runtime tersum_options CLI11::CLI11 ${tersum_fmt}
   nlohmann_json::nlohmann_json)
 install(TARGETS tersum-status RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 

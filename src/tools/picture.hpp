@@ -1,10 +1,11 @@
 // Draws the tools' pictures as SVG, from shapes and text.
 #pragma once
 
-#include <array>
-#include <cstdio>
+#include <fmt/format.h>
+
 #include <fstream>
 #include <string>
+#include <utility>
 
 #include "tersum/error.hpp"
 
@@ -14,22 +15,22 @@ namespace tersum::tools {
 class Picture {
  public:
   Picture(double width, double height) {
-    add("<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 %.0f %.0f\" width=\"%.0f\" "
-        "height=\"%.0f\" font-family=\"Helvetica, Arial, sans-serif\">\n",
+    add("<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {:.0f} {:.0f}\" width=\"{:.0f}\" "
+        "height=\"{:.0f}\" font-family=\"Helvetica, Arial, sans-serif\">\n",
         width, height, width, height);
     rectangle(0, 0, width, height, "white");
   }
 
   void rectangle(double x, double y, double width, double height, const char* colour) {
-    add("<rect x=\"%.1f\" y=\"%.1f\" width=\"%.1f\" height=\"%.1f\" fill=\"%s\"/>\n", x, y, width,
-        height, colour);
+    add("<rect x=\"{:.1f}\" y=\"{:.1f}\" width=\"{:.1f}\" height=\"{:.1f}\" fill=\"{}\"/>\n", x, y,
+        width, height, colour);
   }
   void circle(double x, double y, double radius, const char* colour) {
-    add("<circle cx=\"%.1f\" cy=\"%.1f\" r=\"%.1f\" fill=\"%s\"/>\n", x, y, radius, colour);
+    add("<circle cx=\"{:.1f}\" cy=\"{:.1f}\" r=\"{:.1f}\" fill=\"{}\"/>\n", x, y, radius, colour);
   }
   void segment(double x1, double y1, double x2, double y2, const char* colour, double width = 1) {
-    add("<line x1=\"%.1f\" y1=\"%.1f\" x2=\"%.1f\" y2=\"%.1f\" stroke=\"%s\" "
-        "stroke-width=\"%g\"/>\n",
+    add("<line x1=\"{:.1f}\" y1=\"{:.1f}\" x2=\"{:.1f}\" y2=\"{:.1f}\" stroke=\"{}\" "
+        "stroke-width=\"{:g}\"/>\n",
         x1, y1, x2, y2, colour, width);
   }
   /// Draws a horizontal line.
@@ -37,8 +38,8 @@ class Picture {
   /// Writes `words` as they are, whatever they mean in XML. `anchor` is "start", "middle" or "end".
   void text(double x, double y, const std::string& words, int size = 11,
             const char* anchor = "start") {
-    add(R"(<text x="%.1f" y="%.1f" font-size="%d" text-anchor="%s" fill="#333333">)", x, y, size,
-        anchor);
+    add(R"(<text x="{:.1f}" y="{:.1f}" font-size="{}" text-anchor="{}" fill="#333333">)", x, y,
+        size, anchor);
     text_ += escaped(words) + "</text>\n";
   }
 
@@ -68,10 +69,8 @@ class Picture {
   }
 
   template <class... Values>
-  void add(const char* format, Values... values) {
-    std::array<char, 400> buffer{};
-    std::snprintf(buffer.data(), buffer.size(), format, values...);
-    text_ += buffer.data();
+  void add(fmt::format_string<Values...> format, Values&&... values) {
+    text_ += fmt::format(format, std::forward<Values>(values)...);
   }
 
   std::string text_;

@@ -1,10 +1,6 @@
 // tersum-info: what this build is, what this machine offers, and every setting with its value and
 // origin. One document is gathered and then printed as text, JSON or Markdown.
 #include <hwy/targets.h>
-#include <ifaddrs.h>
-#include <net/if.h>
-#include <netdb.h>
-#include <sys/socket.h>
 
 #include <CLI/CLI.hpp>
 #include <cstdio>
@@ -26,10 +22,12 @@
 #include "src/exchange/device_gradients.hpp"
 #include "src/session/package_variables.hpp"
 #include "src/sync/plan.hpp"
+#include "src/tools/print.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "tersum/compressor.hpp"
 #include "tersum/config.hpp"
 #include "tersum/version.hpp"
+#include "transport/base/network_interfaces.hpp"
 #include "transport/control/launch.hpp"
 #include "transport/router.hpp"
 #include "transport/ucx/rdma_ports.hpp"
@@ -40,6 +38,7 @@ namespace {
 using nlohmann::ordered_json;
 using tersum::Aggregation;
 using tersum::Bias;
+using tersum::tools::print;
 
 ordered_json build_facts() {
   return {{"version", tersum::version()},        {"compiler", TERSUM_BUILD_COMPILER},
@@ -59,24 +58,15 @@ ordered_json cpu_facts() {
 
 ordered_json interface_facts() {
   ordered_json interfaces = ordered_json::array();
-  ifaddrs* list = nullptr;
-  if (getifaddrs(&list) != 0) return interfaces;
-  for (const ifaddrs* entry = list; entry != nullptr; entry = entry->ifa_next) {
-    if (entry->ifa_addr == nullptr) continue;
-    const int family = entry->ifa_addr->sa_family;
-    if (family != AF_INET && family != AF_INET6) continue;
-    const socklen_t length = family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
-    char address[NI_MAXHOST];
-    if (getnameinfo(entry->ifa_addr, length, address, sizeof address, nullptr, 0, NI_NUMERICHOST) !=
-        0) {
-      continue;
+  try {
+    for (const auto& own : tersum::transport::control::own_addresses()) {
+      interfaces.push_back({{"name", own.interface},
+                            {"address", own.address.to_string()},
+                            {"up", own.is_up},
+                            {"loopback", own.is_loopback}});
     }
-    interfaces.push_back({{"name", entry->ifa_name},
-                          {"address", address},
-                          {"up", (entry->ifa_flags & IFF_UP) != 0},
-                          {"loopback", (entry->ifa_flags & IFF_LOOPBACK) != 0}});
+  } catch (const tersum::Error&) {  // NOLINT(bugprone-empty-catch): the rest is still shown
   }
-  freeifaddrs(list);
   return interfaces;
 }
 
@@ -299,10 +289,10 @@ std::string text_of(const ordered_json& value) {
 }
 
 void print_section(const char* title, const ordered_json& facts) {
-  std::printf("%s\n", title);
+  print("{}\n", title);
   for (const auto& [name, value] : facts.items()) {
     const std::string text = text_of(value);
-    std::printf("  %-14s %s\n", name.c_str(), text.empty() ? "none" : text.c_str());
+    print("  {:<14} {}\n", name, text.empty() ? "none" : text);
   }
 }
 
@@ -312,58 +302,51 @@ void print_text(const ordered_json& info) {
   print_section("Messages travel", info["routes"]);
   print_section("All-reduce algorithms, by size", info["all_reduce"]);
   print_section("UCX", info["ucx"]);
-  std::printf("Devices (%s)\n", text_of(info["devices"]["note"]).c_str());
+  print("Devices ({})\n", text_of(info["devices"]["note"]));
   for (const ordered_json& d : info["devices"]["list"]) {
-    std::printf("  %-14s %s, %s bytes, compute %s, %s multiprocessors, peers (untested): %s\n",
-                text_of(d["index"]).c_str(), text_of(d["name"]).c_str(),
-                text_of(d["memory_bytes"]).c_str(), text_of(d["compute"]).c_str(),
-                text_of(d["multiprocessors"]).c_str(), text_of(d["peers"]).c_str());
-    for (const ordered_json& note : d["notes"])
-      std::printf("  %-14s %s\n", "", text_of(note).c_str());
+    print("  {:<14} {}, {} bytes, compute {}, {} multiprocessors, peers (untested): {}\n",
+          text_of(d["index"]), text_of(d["name"]), text_of(d["memory_bytes"]),
+          text_of(d["compute"]), text_of(d["multiprocessors"]), text_of(d["peers"]));
+    for (const ordered_json& note : d["notes"]) print("  {:<14} {}\n", "", text_of(note));
   }
   if (info["devices"]["list"].empty())
-    std::printf("  none\n");
+    print("  none\n");
   else
     print_section("Routes of device memory", info["devices"]["routes"]);
-  std::printf("Network interfaces\n");
+  print("Network interfaces\n");
   for (const ordered_json& i : info["interfaces"]) {
-    std::printf("  %-14s %s%s\n", text_of(i["name"]).c_str(), text_of(i["address"]).c_str(),
-                i["up"].get<bool>() ? "" : " (down)");
+    print("  {:<14} {}{}\n", text_of(i["name"]), text_of(i["address"]),
+          i["up"].get<bool>() ? "" : " (down)");
   }
-  std::printf("Presets of compressors\n");
+  print("Presets of compressors\n");
   for (const ordered_json& p : info["presets"]) {
-    std::printf("  preset:%-7s %s: %s\n", text_of(p["name"]).c_str(), text_of(p["spec"]).c_str(),
-                text_of(p["help"]).c_str());
+    print("  preset:{:<7} {}: {}\n", text_of(p["name"]), text_of(p["spec"]), text_of(p["help"]));
   }
-  std::printf("Presets of sync()\n");
+  print("Presets of sync()\n");
   for (const ordered_json& p : info["sync_presets"]) {
-    std::printf("  preset:%s %s: %s\n", text_of(p["name"]).c_str(), text_of(p["spec"]).c_str(),
-                text_of(p["help"]).c_str());
+    print("  preset:{} {}: {}\n", text_of(p["name"]), text_of(p["spec"]), text_of(p["help"]));
   }
-  std::printf("Compressors\n");
+  print("Compressors\n");
   for (const ordered_json& c : info["compressors"]) {
-    std::printf("  %-14s %s\n", text_of(c["name"]).c_str(), text_of(c["help"]).c_str());
+    print("  {:<14} {}\n", text_of(c["name"]), text_of(c["help"]));
     if (!c.contains("bias")) continue;
     const bool visits_host = TERSUM_BUILD_CUDA != 0 && !c["gpu_form"].get<bool>();
     const std::string needs = text_of(c["needs"]);
-    std::printf(
-        "  %-14s default %s; %sbias: %s; aggregation: %s%s%s\n", "", text_of(c["default"]).c_str(),
-        needs.empty() ? "" : ("needs " + needs + "; ").c_str(), text_of(c["bias"]).c_str(),
-        text_of(c["aggregation"]).c_str(), c["randomised"].get<bool>() ? "; randomised" : "",
-        visits_host ? "; gradients on GPUs are compressed on the host" : "");
+    print("  {:<14} default {}; {}bias: {}; aggregation: {}{}{}\n", "", text_of(c["default"]),
+          needs.empty() ? "" : "needs " + needs + "; ", text_of(c["bias"]),
+          text_of(c["aggregation"]), c["randomised"].get<bool>() ? "; randomised" : "",
+          visits_host ? "; gradients on GPUs are compressed on the host" : "");
   }
-  std::printf("Settings (must agree on all ranks: *)\n");
+  print("Settings (must agree on all ranks: *)\n");
   for (const ordered_json& s : info["settings"]) {
-    std::printf(
-        "%s %s=%s  [%s]\n      %s. Allowed: %s, %s\n", s["must_agree"].get<bool>() ? " *" : "  ",
-        text_of(s["variable"]).c_str(), text_of(s["value"]).c_str(), text_of(s["origin"]).c_str(),
-        text_of(s["help"]).c_str(), text_of(s["type"]).c_str(), text_of(s["allowed"]).c_str());
+    print("{} {}={}  [{}]\n      {}. Allowed: {}, {}\n", s["must_agree"].get<bool>() ? " *" : "  ",
+          text_of(s["variable"]), text_of(s["value"]), text_of(s["origin"]), text_of(s["help"]),
+          text_of(s["type"]), text_of(s["allowed"]));
   }
-  std::printf("Variables of the Python package\n");
+  print("Variables of the Python package\n");
   for (const ordered_json& v : info["python_variables"]) {
-    std::printf("   %s=%s  [%s]\n      %s\n", text_of(v["variable"]).c_str(),
-                text_of(v["value"]).c_str(), text_of(v["origin"]).c_str(),
-                text_of(v["help"]).c_str());
+    print("   {}={}  [{}]\n      {}\n", text_of(v["variable"]), text_of(v["value"]),
+          text_of(v["origin"]), text_of(v["help"]));
   }
 }
 
@@ -383,35 +366,33 @@ std::string code(const ordered_json& value) {
 }
 
 void print_markdown(const ordered_json& info) {
-  std::printf("<!-- settings:begin -->\n");
-  std::printf("| variable | default | allowed | must agree | meaning |\n|---|---|---|---|---|\n");
+  print("<!-- settings:begin -->\n");
+  print("| variable | default | allowed | must agree | meaning |\n|---|---|---|---|---|\n");
   for (const ordered_json& s : info["settings"]) {
-    std::printf("| `%s` | %s | %s: %s | %s | %s |\n", text_of(s["variable"]).c_str(),
-                code(s["default"]).c_str(), cell(s["type"]).c_str(), cell(s["allowed"]).c_str(),
-                text_of(s["must_agree"]).c_str(), cell(s["help"]).c_str());
+    print("| `{}` | {} | {}: {} | {} | {} |\n", text_of(s["variable"]), code(s["default"]),
+          cell(s["type"]), cell(s["allowed"]), text_of(s["must_agree"]), cell(s["help"]));
   }
-  std::printf("<!-- settings:end -->\n\n<!-- presets:begin -->\n");
-  std::printf("| preset | stands for | what for |\n|---|---|---|\n");
+  print("<!-- settings:end -->\n\n<!-- presets:begin -->\n");
+  print("| preset | stands for | what for |\n|---|---|---|\n");
   for (const ordered_json& p : info["presets"]) {
-    std::printf("| `preset:%s` | %s | %s |\n", text_of(p["name"]).c_str(), code(p["spec"]).c_str(),
-                cell(p["help"]).c_str());
+    print("| `preset:{}` | {} | {} |\n", text_of(p["name"]), code(p["spec"]), cell(p["help"]));
   }
-  std::printf("<!-- presets:end -->\n\n<!-- compressors:begin -->\n");
-  std::printf(
-      "| method | spec with defaults | needs | bias | exchange | random | runs on | what it does |\n");
-  std::printf("|---|---|---|---|---|---|---|---|\n");
+  print("<!-- presets:end -->\n\n<!-- compressors:begin -->\n");
+  print(
+      "| method | spec with defaults | needs | bias | exchange | random | runs on | what it does "
+      "|\n");
+  print("|---|---|---|---|---|---|---|---|\n");
   // The table is the same in builds without CUDA. tests/src/device/specs_test.cpp keeps it true.
   const std::set<std::string> on_host = {"atomo", "gradiveq", "countsketch"};
   for (const ordered_json& c : info["compressors"]) {
     const bool is_on_host = on_host.contains(text_of(c["name"])) ||
                             c["wire_id"].get<int>() >= tersum::compressors::wire_id::kFirstOutOfTree;
-    std::printf("| `%s` | %s | %s | %s | %s | %s | %s | %s |\n", text_of(c["name"]).c_str(),
-                code(c.value("default", "")).c_str(), cell(c["needs"]).c_str(),
-                cell(c.value("bias", "")).c_str(), cell(c.value("aggregation", "")).c_str(),
-                c.value("randomised", false) ? "yes" : "no", is_on_host ? "CPU" : "GPU",
-                cell(c["help"]).c_str());
+    print("| `{}` | {} | {} | {} | {} | {} | {} | {} |\n", text_of(c["name"]),
+          code(c.value("default", "")), cell(c["needs"]), cell(c.value("bias", "")),
+          cell(c.value("aggregation", "")), c.value("randomised", false) ? "yes" : "no",
+          is_on_host ? "CPU" : "GPU", cell(c["help"]));
   }
-  std::printf("<!-- compressors:end -->\n");
+  print("<!-- compressors:end -->\n");
 }
 
 /// The exit code, but for output that could not be written.
@@ -434,7 +415,7 @@ int run(int argc, char** argv) {
       problems.push_back(std::move(problem));
     const ordered_json info = gather(config, environment, problems);
     if (as_json) {
-      std::printf("%s\n", info.dump(2, ' ', false, ordered_json::error_handler_t::replace).c_str());
+      print("{}\n", info.dump(2, ' ', false, ordered_json::error_handler_t::replace));
     } else if (as_markdown) {
       print_markdown(info);
     } else {

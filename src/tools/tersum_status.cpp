@@ -1,13 +1,10 @@
 // tersum-status: asks running jobs what their ranks do.
-#include <ifaddrs.h>
-
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cstdio>
 #include <exception>
 #include <future>
 #include <map>
-#include <memory>
 #include <nlohmann/json.hpp>
 #include <optional>
 #include <set>
@@ -17,6 +14,7 @@
 #include "src/monitor/monitor.hpp"
 #include "src/session/secret_file.hpp"
 #include "src/tools/own_secrets.hpp"
+#include "src/tools/print.hpp"
 #include "src/tools/standard_streams.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/join.hpp"
@@ -26,6 +24,7 @@ namespace {
 
 namespace control = tersum::transport::control;
 using Json = nlohmann::ordered_json;
+using tersum::tools::print;
 using namespace std::chrono_literals;
 
 constexpr auto kGreetingTime = 2s, kReportTime = 10s;
@@ -112,13 +111,7 @@ bool is_this_machine(const std::string& host) {
 /// first address of that interface.
 std::set<std::string> addresses_of_this_machine() {
   std::set<std::string> interfaces, addresses = {kLoopback};
-  ifaddrs* first = nullptr;
-  if (::getifaddrs(&first) != 0) return addresses;
-  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(first, ::freeifaddrs);
-  for (const ifaddrs* entry = first; entry != nullptr; entry = entry->ifa_next) {
-    const int family = entry->ifa_addr != nullptr ? entry->ifa_addr->sa_family : AF_UNSPEC;
-    if (family == AF_INET || family == AF_INET6) interfaces.insert(entry->ifa_name);
-  }
+  for (const control::OwnAddress& own : control::own_addresses()) interfaces.insert(own.interface);
   for (const std::string& interface : interfaces) {
     try {
       addresses.insert(control::interface_addresses(interface).front().to_string());
@@ -218,9 +211,7 @@ std::string printable(const Json& value) {
 }
 
 std::string decimal(double value, const char* unit) {
-  std::array<char, 64> text{};
-  (void)std::snprintf(text.data(), text.size(), "%.1f %s", value, unit);
-  return text.data();
+  return fmt::format("{:.1f} {}", value, unit);
 }
 
 std::string doing(const Json& rank) {
@@ -253,51 +244,46 @@ void print_slowness(const Json& job) {
     text = "the link from " + ends_of(job.at("slowest_link")) + " is far slower than the others";
     if (rank.is_null()) text += ", and no rank is late";
   }
-  std::printf("slow now: %s\n", text.c_str());
+  print("slow now: {}\n", text);
   if (!rank.is_null()) {
-    std::printf("slowest rank: %d; the others have waited %s longer within the last %s\n",
-                rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s").c_str(),
-                decimal(rank.at("seconds"), "s").c_str());
+    print("slowest rank: {}; the others have waited {} longer within the last {}\n",
+          rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s"),
+          decimal(rank.at("seconds"), "s"));
   }
   if (const Json& recent = job.at("recent"); !recent.is_null()) {
-    std::printf(
-        "communication: each rank has had a call in flight for at least %s of the last %s\n",
-        decimal(recent.at("least_wait_seconds"), "s").c_str(),
-        decimal(recent.at("seconds"), "s").c_str());
+    print("communication: each rank has had a call in flight for at least {} of the last {}\n",
+          decimal(recent.at("least_wait_seconds"), "s"), decimal(recent.at("seconds"), "s"));
   }
 }
 
 void print_summary(const Json& job) {
   for (const Json& stuck : job.at("stuck")) {
     const Json& last = stuck.at("last_call");
-    std::printf("STUCK: rank %d %s; %s\n", stuck.at("rank").get<int>(),
-                printable(stuck.at("reason")).c_str(),
-                last.is_null() ? "no call of it is known"
-                               : ("its last call is " + printable(last)).c_str());
+    print("STUCK: rank {} {}; {}\n", stuck.at("rank").get<int>(), printable(stuck.at("reason")),
+          last.is_null() ? "no call of it is known" : "its last call is " + printable(last));
   }
   if (job.at("stuck").empty()) print_slowness(job);
   if (const Json& link = job.at("slowest_link"); !link.is_null()) {
     const double rate = link.at("bytes_per_second");
-    std::printf("slowest link: %s over %s; %sround trip %s%s\n", ends_of(link).c_str(),
-                printable(link.at("route")).c_str(),
-                rate > 0 ? decimal(rate * 8e-6, "Mbit/s, ").c_str() : "",
-                decimal(link.at("round_trip_seconds").get<double>() * 1e3, "ms").c_str(),
-                link.at("is_slow") == true ? "; far slower than the others" : "");
+    print("slowest link: {} over {}; {}round trip {}{}\n", ends_of(link),
+          printable(link.at("route")), rate > 0 ? decimal(rate * 8e-6, "Mbit/s, ") : "",
+          decimal(link.at("round_trip_seconds").get<double>() * 1e3, "ms"),
+          link.at("is_slow") == true ? "; far slower than the others" : "");
   }
   const auto megabytes = [&](const char* name) {
     return decimal(job.at("bytes").at(name).get<double>() * 1e-6, "MB");
   };
-  std::printf("bytes saved: %s; training steps have sent %s in place of %s\n",
-              megabytes("saved").c_str(), megabytes("sent").c_str(), megabytes("dense").c_str());
+  print("bytes saved: {}; training steps have sent {} in place of {}\n", megabytes("saved"),
+        megabytes("sent"), megabytes("dense"));
 }
 
 void print_job(const Json& job) {
-  std::printf("job %s, %d ranks\n%5s  %-20s %8s %8s  %s\n", printable(job.at("job")).c_str(),
-              job.at("size").get<int>(), "rank", "host", "pid", "step", "doing");
+  print("job {}, {} ranks\n{:>5}  {:<20} {:>8} {:>8}  {}\n", printable(job.at("job")),
+        job.at("size").get<int>(), "rank", "host", "pid", "step", "doing");
   for (const Json& rank : job.at("ranks")) {
     const auto cell = [&](const char* name) { return printable(rank.value(name, Json("-"))); };
-    std::printf("%5s  %-20s %8s %8s  %s\n", cell("rank").c_str(), cell("host").c_str(),
-                cell("pid").c_str(), cell("step").c_str(), doing(rank).c_str());
+    print("{:>5}  {:<20} {:>8} {:>8}  {}\n", cell("rank"), cell("host"), cell("pid"), cell("step"),
+          doing(rank));
   }
   print_summary(job);
 }
@@ -323,7 +309,7 @@ int run(int count, char** arguments) {
   }
   const Json jobs = ask_all(place, tersum::Config::from_environment());
   if (as_json) {
-    std::printf("%s\n", Json{{"jobs", jobs}}.dump(2, ' ', true).c_str());
+    print("{}\n", Json{{"jobs", jobs}}.dump(2, ' ', true));
     return 0;
   }
   for (const Json& job : jobs) print_job(job);

@@ -46,43 +46,37 @@ bool is_for_containers(std::string_view interface) {
   return std::ranges::any_of(kPrefixes, [&](auto prefix) { return interface.starts_with(prefix); });
 }
 
-/// The addresses of all interfaces.
-class InterfaceList {
- public:
-  InterfaceList() {
-    if (::getifaddrs(&list_) != 0) {
-      throw Error(Code::System,
-                  std::string("cannot list the network interfaces: ") + std::strerror(errno));
-    }
-  }
-  ~InterfaceList() { ::freeifaddrs(list_); }
-  InterfaceList(const InterfaceList&) = delete;
-  InterfaceList& operator=(const InterfaceList&) = delete;
-  const ifaddrs* first() const noexcept { return list_; }
-  /// Returns the name of the interface that has this address, or "".
-  std::string name_of(const address& wanted) const {
-    for (const ifaddrs* entry = list_; entry; entry = entry->ifa_next) {
-      if (is_internet(entry->ifa_addr) && to_endpoint(entry->ifa_addr).address() == wanted) {
-        return entry->ifa_name;
-      }
-    }
-    return wanted.is_loopback() ? "lo" : "";
-  }
-
- private:
-  ifaddrs* list_ = nullptr;
-};
+/// Returns the name of the interface that has this address, or "".
+std::string name_of(const address& wanted, const std::vector<OwnAddress>& all) {
+  const auto found = std::ranges::find(all, wanted, &OwnAddress::address);
+  if (found != all.end()) return found->interface;
+  return wanted.is_loopback() ? "lo" : "";
+}
 
 }  // namespace
 
+std::vector<OwnAddress> own_addresses() {
+  ifaddrs* list = nullptr;
+  if (::getifaddrs(&list) != 0) {
+    throw Error(Code::System,
+                std::string("cannot list the network interfaces: ") + std::strerror(errno));
+  }
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(list, ::freeifaddrs);
+  std::vector<OwnAddress> all;
+  for (const ifaddrs* entry = list; entry; entry = entry->ifa_next) {
+    if (!is_internet(entry->ifa_addr)) continue;
+    all.push_back({entry->ifa_name, to_endpoint(entry->ifa_addr).address(),
+                   (entry->ifa_flags & IFF_UP) != 0, (entry->ifa_flags & IFF_LOOPBACK) != 0});
+  }
+  return all;
+}
+
 std::vector<address> interface_addresses(const std::string& interface) {
-  const InterfaceList list;
   std::vector<address> found;
   std::set<std::string> names;
-  for (const ifaddrs* entry = list.first(); entry; entry = entry->ifa_next) {
-    if (!is_internet(entry->ifa_addr)) continue;
-    names.insert(entry->ifa_name);
-    if (interface == entry->ifa_name) found.push_back(to_endpoint(entry->ifa_addr).address());
+  for (const OwnAddress& entry : own_addresses()) {
+    names.insert(entry.interface);
+    if (interface == entry.interface) found.push_back(entry.address);
   }
   if (found.empty()) {
     std::string known;
@@ -134,11 +128,10 @@ address outer_address() {
     return address_towards({boost::asio::ip::make_address("192.0.2.1"), 1});
   } catch (const Error&) {  // no default route
   }
-  const InterfaceList list;
   address found = boost::asio::ip::address_v4::loopback();
-  for (const ifaddrs* entry = list.first(); entry; entry = entry->ifa_next) {
-    if (!is_internet(entry->ifa_addr) || (entry->ifa_flags & IFF_UP) == 0) continue;
-    const address own = to_endpoint(entry->ifa_addr).address();
+  for (const OwnAddress& entry : own_addresses()) {
+    if (!entry.is_up) continue;
+    const address& own = entry.address;
     if (own.is_loopback() || (own.is_v6() && own.to_v6().is_link_local())) continue;
     if (own.is_v4()) return own;
     if (found.is_loopback()) found = own;
@@ -181,18 +174,15 @@ std::vector<address> offered_addresses(const std::string& interface,
   };
   if (preferred) add(*preferred);
   if (const auto outer = address_on_the_way_to("192.0.2.1")) add(*outer);
-  const InterfaceList list;
+  const std::vector<OwnAddress> all = own_addresses();
   for (const bool for_containers : {false, true}) {
-    for (const ifaddrs* entry = list.first(); entry; entry = entry->ifa_next) {
-      if (is_internet(entry->ifa_addr) && (entry->ifa_flags & IFF_UP) != 0 &&
-          is_for_containers(entry->ifa_name) == for_containers)
-        add(to_endpoint(entry->ifa_addr).address());
-    }
+    for (const OwnAddress& entry : all)
+      if (entry.is_up && is_for_containers(entry.interface) == for_containers) add(entry.address);
   }
   if (found.empty()) found.emplace_back(boost::asio::ip::address_v4::loopback());
   std::map<address, std::vector<std::size_t>> places;
   for (const address& own : found) {
-    const std::string name = list.name_of(own);
+    const std::string name = name_of(own, all);
     std::vector<std::size_t>& its = places[own];
     for (const std::string& names : wanted) its.push_back(place_in(names, name).value_or(SIZE_MAX));
   }
@@ -219,7 +209,7 @@ bool is_loopback_host(const std::string& host) {
 }
 
 std::string interface_with(const address& wanted) {
-  return InterfaceList().name_of(wanted);
+  return name_of(wanted, own_addresses());
 }
 
 std::string endpoint_text(const std::string& host, std::uint16_t port) {

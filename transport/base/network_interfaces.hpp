@@ -11,6 +11,16 @@
 
 namespace tersum::transport::control {
 
+struct OwnAddress {
+  std::string interface;
+  boost::asio::ip::address address;
+  bool is_up = false;
+  bool is_loopback = false;  ///< of the interface
+};
+
+/// Returns the IPv4 and IPv6 addresses of all interfaces, in the kernel's order. Error System.
+std::vector<OwnAddress> own_addresses();
+
 /// All addresses of `interface`, IPv4 first, link-local last. Error InvalidArgument if there is no such interface or
 /// it has none; the message lists those that exist.
 std::vector<boost::asio::ip::address> interface_addresses(const std::string& interface);

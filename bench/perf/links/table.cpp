@@ -4,7 +4,6 @@
 #include <array>
 #include <cstdio>
 #include <functional>
-#include <iomanip>
 #include <sstream>
 
 #include "json_file.hpp"
@@ -12,6 +11,7 @@
 #include "perf/links/measure.hpp"
 #include "perf/report.hpp"
 #include "perf/units.hpp"
+#include "src/tools/print.hpp"
 #include "tersum/version.hpp"
 
 namespace tersum::perf {
@@ -37,19 +37,19 @@ std::string host_text(const std::vector<Host>& hosts, std::size_t index) {
 
 std::string matrix_text(const std::vector<Host>& hosts, const Matrix& matrix,
                         const std::function<std::string(double)>& number) {
-  std::ostringstream text;
-  text << "# host";
-  for (std::size_t to = 0; to < hosts.size(); ++to) text << std::setw(8) << to << ' ';
-  text << '\n';
+  std::string text = "# host";
+  for (std::size_t to = 0; to < hosts.size(); ++to) text += fmt::format("{:8} ", to);
+  text += '\n';
   for (std::size_t from = 0; from < hosts.size(); ++from) {
-    text << std::setw(6) << from;
+    text += fmt::format("{:6}", from);
     for (std::size_t to = 0; to < hosts.size(); ++to) {
       const Cell& cell = matrix[from][to];
-      text << std::setw(8) << (from == to ? "-" : number(cell.value)) << (cell.is_slow ? '*' : ' ');
+      text +=
+          fmt::format("{:>8}{}", from == to ? "-" : number(cell.value), cell.is_slow ? '*' : ' ');
     }
-    text << "  " << hosts[from].name << ", " << ranks_text(hosts[from].ranks) << '\n';
+    text += fmt::format("  {}, {}\n", hosts[from].name, ranks_text(hosts[from].ranks));
   }
-  return text.str();
+  return text;
 }
 
 std::string finding_text(const std::vector<Host>& hosts, const Finding& finding) {
@@ -142,9 +142,8 @@ void run_links(Communicator& communicator, const Options& options) {
   const bool prints = communicator.rank() == 0;
   if (prints) {
     check_writable("--json", options.json);
-    std::printf("# tersum-perf links: %zu hosts, %d ranks, tersum %s, UCX %s\n%s", hosts.size(),
-                environment.ranks, version(), environment.ucx.c_str(),
-                environment.lines(options).c_str());
+    tools::print("# tersum-perf links: {} hosts, {} ranks, tersum {}, UCX {}\n{}", hosts.size(),
+                 environment.ranks, version(), environment.ucx, environment.lines(options));
     std::fflush(stdout);
   }
   const Verdict verdict = judge_links(hosts, measure_links(communicator, hosts));

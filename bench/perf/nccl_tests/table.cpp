@@ -1,5 +1,7 @@
 #include "perf/nccl_tests/table.hpp"
 
+#include <fmt/format.h>
+
 #include <array>
 #include <cstdio>
 #include <ctime>
@@ -20,20 +22,17 @@ constexpr double kShareOfMinBandwidth = 0.9;
 
 template <class Value>
 std::string cell(int width, const Value& value) {
-  std::ostringstream text;
-  text << "  " << std::setw(width) << value;
-  return text.str();
+  return fmt::format("  {:>{}}", value, width);
 }
 
 /// Takes as many decimals as the column has room for: up to two, or four on a slow link.
 std::string number_cell(int width, double value) {
-  std::ostringstream text;
+  std::string text;
   for (int decimals = value > 0 && value < 0.1 ? 4 : 2; decimals >= 0; --decimals) {
-    text.str("");
-    text << std::fixed << std::setprecision(decimals) << value;
-    if (static_cast<int>(text.str().size()) <= width) break;
+    text = fmt::format("{:.{}f}", value, decimals);
+    if (std::ssize(text) <= width) break;
   }
-  return cell(width, text.str());
+  return cell(width, text);
 }
 
 std::string time_of_day() {
