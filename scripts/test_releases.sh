@@ -25,7 +25,8 @@ build=$PWD/build/release folder=$PWD/build/releases-$1
 scripts/test.sh --build release || fail "Tersum does not build"
 python3 -m venv "$folder" || fail "Python cannot make an environment"
 "$folder/bin/python" -m pip install -q --disable-pip-version-check "${releases[@]}" \
-  numpy ninja pytest setuptools accelerate lightning peft transformers || fail "pip cannot install ${releases[*]}"
+  cloudpickle numpy ninja pytest pyyaml setuptools accelerate lightning peft transformers ||
+  fail "pip cannot install ${releases[*]}"
 
 export PATH=$folder/bin:$PATH PYTHONPATH=$build/python:$PWD/tests/harness/startup BUILD_UNDER_TEST=$build
 export TORCH_EXTENSIONS_DIR=$folder/extensions

@@ -31,9 +31,9 @@ if [ "${1:-}" = --quick ]; then
   set -- -m quick
 elif [ "${1:-}" = --releases ]; then
   for release in 2.12 2.13 2.15; do
-    interpreter=python3.11 install build/tensorflow-$release pytest "tensorflow-cpu==$release.*"
+    interpreter=python3.11 install build/tensorflow-$release cloudpickle pytest "tensorflow-cpu==$release.*"
   done
-  interpreter=python3.11 install build/keras-3.5 pytest 'tensorflow-cpu==2.17.*' 'keras==3.5.*'
+  interpreter=python3.11 install build/keras-3.5 cloudpickle pytest 'tensorflow-cpu==2.17.*' 'keras==3.5.*'
   export TENSORFLOW_RELEASES=$PWD/build
   set -- -k older_release "${@:2}"
 else

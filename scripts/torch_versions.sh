@@ -15,7 +15,7 @@ library=$PWD/build/release/src
 passed=0 failed=0
 for version in "${versions[@]}"; do
   folder=$PWD/build/torch-$version
-  if ! { python3 -m venv "$folder" && "$folder/bin/pip" install -q --no-compile "torch==$version.*" numpy ninja expecttest hypothesis; }; then
+  if ! { python3 -m venv "$folder" && "$folder/bin/pip" install -q --no-compile "torch==$version.*" cloudpickle numpy ninja pyyaml expecttest hypothesis; }; then
     echo "$version: cannot be installed"
     failed=$((failed + 1))
     continue

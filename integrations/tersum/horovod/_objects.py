@@ -6,16 +6,13 @@ import ctypes
 import itertools
 from typing import Any
 
+import cloudpickle  # type: ignore[import-untyped, unused-ignore]
+
 from tersum._library import DTYPES
 
 from . import _job, _timeline
 from ._basics import guarded, wait
 from .common.process_sets import global_process_set
-
-try:  # It also knows the functions and classes of the main program.
-    import cloudpickle as pickle  # type: ignore[import-not-found, import-untyped, unused-ignore]
-except ImportError:
-    import pickle  # type: ignore[no-redef, unused-ignore]
 
 
 def _call(kind: str, name: str | None, members: Any, data: bytearray, **options: Any) -> Any:
@@ -40,10 +37,11 @@ def allgather_object(
 ) -> list[Any]:
     """Returns the objects of all ranks. They must be picklable. `session` has no effect."""
     members = _job.process_set(process_set)
-    work = _call("all_gather", name, members, bytearray(pickle.dumps(obj)))
+    work = _call("all_gather", name, members, bytearray(cloudpickle.dumps(obj)))
     address, lengths = members.result(work, 0)
     starts = itertools.accumulate(lengths, initial=address)
-    return [pickle.loads((ctypes.c_char * n).from_address(at)) for at, n in zip(starts, lengths)]
+    pickles = ((ctypes.c_char * n).from_address(at) for at, n in zip(starts, lengths))
+    return [cloudpickle.loads(one) for one in pickles]
 
 
 def broadcast_object(
@@ -58,9 +56,9 @@ def broadcast_object(
     if root_rank not in members.ranks:
         raise ValueError(f"broadcast from rank {root_rank}: the ranks are {members.ranks}")
     root, is_root = members.ranks.index(root_rank), _job.rank() == root_rank
-    data = bytearray(pickle.dumps(obj) if is_root else b"")
+    data = bytearray(cloudpickle.dumps(obj) if is_root else b"")
     length = bytearray(len(data).to_bytes(8, "little"))
     _call("broadcast", name, members, length, root=root)
     data = data if is_root else bytearray(int.from_bytes(length, "little"))
     _call("broadcast", name, members, data, root=root)
-    return obj if is_root else pickle.loads(data)
+    return obj if is_root else cloudpickle.loads(data)
