@@ -2,42 +2,21 @@
 
 #include <algorithm>
 #include <array>
+#include <boost/algorithm/string/case_conv.hpp>
+#include <boost/algorithm/string/classification.hpp>
+#include <boost/algorithm/string/replace.hpp>
+#include <boost/algorithm/string/split.hpp>
 #include <charconv>
-#include <utility>
+#include <locale>
 
 namespace tersum::compressors {
 namespace {
 
 // ASCII's blanks; then no-break, figure, thin, zero-width, narrow and ideographic space, and the
-// byte order mark.
+// byte order mark. Boost's trim() cannot remove them, because it judges single bytes.
 constexpr auto kBlanks = std::to_array<std::string_view>(
     {" ", "\t", "\r", "\n", "\v", "\f", "\xc2\xa0", "\xe2\x80\x87", "\xe2\x80\x89", "\xe2\x80\x8b",
      "\xe2\x80\xaf", "\xe3\x80\x80", "\xef\xbb\xbf"});
-
-// A word of ours, with the parameters that give it that meaning, and what other libraries call it,
-// as comparable() writes that.
-constexpr auto kSynonyms = std::to_array<std::pair<std::string_view, std::string_view>>({
-    {"ef", "errorfeedback feedback errorcompensation residual residuals memory"},
-    {"lossless", "zstd"},
-    {"hadamard", "rotate rotation"},
-    {"none", "fp32 float32 dense identity off"},
-    {"fp16", "half float16 f16"},
-    {"bf16", "bfloat16"},
-    {"fp8", "float8"},
-    {"qint", "int4"},
-    {"qint:bits=8", "int8"},
-    {"onebit", "1bit"},
-    {"twobit", "2bit"},
-    {"randomk", "randk"},
-    {"terngrad", "ternary"},
-    {"ratio", "density fraction compressratio"},
-    {"block", "blocksize"},
-    {"rank", "matrixapproximationrank"},
-    {"tcp", "socket sockets"},
-    {"shm", "sharedmemory"},
-    {"tls", "ssl"},
-    {"debug", "verbose"},
-});
 
 // Returns the bytes of the blank that `text` begins with, or 0.
 std::size_t leading_blank(std::string_view text) noexcept {
@@ -112,38 +91,24 @@ std::string_view unquoted(std::string_view text) noexcept {
 }
 
 std::string with_plain_blanks(std::string_view text) {
-  std::string plain;
-  while (!text.empty()) {
-    const std::size_t bytes = leading_blank(text);
-    plain += bytes > 0 ? ' ' : text.front();
-    text.remove_prefix(std::max<std::size_t>(bytes, 1));
-  }
+  std::string plain(text);
+  for (const std::string_view blank : kBlanks) boost::replace_all(plain, blank, " ");
   return plain;
 }
 
 std::string lower_case(std::string_view text) {
-  std::string lower(text);
-  for (char& c : lower)
-    if (c >= 'A' && c <= 'Z') c = static_cast<char>(c - 'A' + 'a');
-  return lower;
+  return boost::to_lower_copy(std::string(text), std::locale::classic());
 }
 
 std::vector<std::string_view> split(std::string_view text, char separator) {
   std::vector<std::string_view> pieces;
-  while (true) {
-    const std::size_t end = text.find(separator);
-    pieces.push_back(trim(text.substr(0, end)));
-    if (end == std::string_view::npos) return pieces;
-    text.remove_prefix(end + 1);
-  }
+  boost::split(pieces, text, boost::is_from_range(separator, separator));
+  std::ranges::transform(pieces, pieces.begin(), trim);
+  return pieces;
 }
 
 std::string nearest_word(std::string_view word, const std::vector<std::string>& words) {
   const std::string typed = comparable(word);
-  for (const auto& [ours, theirs] : kSynonyms) {
-    const bool is_offered = std::ranges::count(words, ours.substr(0, ours.find(':'))) > 0;
-    if (is_offered && std::ranges::count(split(theirs, ' '), typed) > 0) return std::string(ours);
-  }
   std::string nearest;
   std::size_t fewest = kNoTypo;
   for (const std::string& candidate : words) {

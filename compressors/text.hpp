@@ -23,8 +23,8 @@ std::string lower_case(std::string_view text);
 /// The pieces of `text` between `separator`s, trimmed; one piece more than there are separators.
 std::vector<std::string_view> split(std::string_view text, char separator);
 
-/// The word of `words` that `word` is a typo of, or another usual name for. Case, '-' and '_' do
-/// not count. Empty if no word is near, or if two are equally near.
+/// The word of `words` that `word` is a typo of. Case, '-' and '_' do not count. Empty if no word
+/// is near, or if two are equally near.
 std::string nearest_word(std::string_view word, const std::vector<std::string>& words);
 
 /// " (did you mean 'x'?)", or "" without a nearest_word(): the end of an error message.
@@ -37,6 +37,7 @@ std::string quoted(std::string_view text);
 std::string number_text(double value);
 
 /// True if `pattern` with * (any text) and ? (any one character) matches all of `text`.
+/// Brackets stand for themselves, as in the name "layer[0]" of a shard.
 bool glob_match(std::string_view pattern, std::string_view text) noexcept;
 
 }  // namespace tersum::compressors

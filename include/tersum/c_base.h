@@ -140,6 +140,11 @@ TERSUM_API int tersum_config_agreement(const tersum_config_t* config, char* text
  * if `name` is a misspelling of a TERSUM_* variable. */
 TERSUM_API int tersum_setting_spelling(const char* name, const char* value, const char** usual);
 
+/** Gives the number that a value stands for in a setting that is a count, a size or a time: 1572864
+ * for "1.5mb", and the default for "". A variable that is no setting of the library is read as a
+ * switch, and gives 1 or 0. TERSUM_INVALID_ARGUMENT for other settings, and for invalid values. */
+TERSUM_API int tersum_setting_number(const char* name, const char* value, int64_t* number);
+
 /** Frees settings; NULL is allowed. Communicators made with them go on. */
 TERSUM_API int tersum_config_destroy(tersum_config_t* config);
 

@@ -191,6 +191,7 @@ _FUNCTIONS = """
     config_agreement       pointer pointer size pointer
     config_destroy         pointer
     setting_spelling       text text pointer
+    setting_number         text text pointer
     ticket_create          pointer pointer
     connect                pointer pointer
     comm_rank              pointer pointer

@@ -1,11 +1,14 @@
-"""Matches parameter names that differ only in the components that PyTorch's wrappers insert.
+"""Matches parameter names against patterns, and against names with other wrappers.
 
-torch.compile(), activation checkpointing and FSDP each insert one, as in "layers._orig_mod.weight".
-The library does the same for the names inside a saved exchange, in saved_names.cpp.
+torch.compile(), activation checkpointing and FSDP each insert a component into a name, as in
+"layers._orig_mod.weight". The library matches such names inside a saved exchange, in
+saved_names.cpp.
 """
 
 from __future__ import annotations
 
+import fnmatch
+import functools
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -14,6 +17,12 @@ from typing import TypeVar
 T = TypeVar("T")
 
 _WRAPPERS = re.compile(r"\.(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_orig_mod)\b")
+
+
+@functools.cache
+def pattern_of(glob: str) -> re.Pattern[str]:
+    """Compiles a pattern of names. As in the library's rules, only * and ? are wildcards."""
+    return re.compile(fnmatch.translate(glob.replace("[", "[[]")))
 
 
 def without_wrappers(name: str) -> str:

@@ -42,9 +42,13 @@ def _has_peers(arguments: dict[str, Any]) -> bool:
 
 
 def _is_asked_for() -> bool:
-    """Returns whether a further variable turns something on. That is done, or else refused."""
-    values = (os.environ.get(f"TERSUM_{name}", "").strip().lower() for name in _FURTHER)
-    return any(value not in ("", "none", "0", "off", "false", "no") for value in values)
+    """Returns whether a further variable turns something on. That is done, or else refused.
+
+    It may load the library, so call it only in a process that has tried to start Tersum.
+    """
+    given = [f"TERSUM_{name}" for name in _FURTHER if os.environ.get(f"TERSUM_{name}")]
+    values = (importlib.import_module("tersum._settings").variable(name) for name in given)
+    return any(value not in ("", "none", "0") for value in values)
 
 
 @functools.cache

@@ -203,6 +203,13 @@ int tersum_setting_spelling(const char* name, const char* value, const char** us
   });
 }
 
+int tersum_setting_number(const char* name, const char* value, int64_t* number) {
+  return guarded([&] {
+    auto& result = required(number, "number");
+    result = tersum::setting_number(&required(name, "name"), &required(value, "value"));
+  });
+}
+
 int tersum_config_destroy(tersum_config_t* config) {
   delete config;
   return TERSUM_OK;

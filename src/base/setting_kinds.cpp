@@ -1,7 +1,9 @@
 #include "src/base/setting_kinds.hpp"
 
 #include <algorithm>
-#include <array>
+#include <boost/algorithm/string/erase.hpp>
+#include <boost/algorithm/string/join.hpp>
+#include <boost/spirit/home/x3.hpp>
 #include <charconv>
 #include <cmath>
 #include <limits>
@@ -18,6 +20,8 @@
 
 namespace tersum {
 namespace {
+
+namespace x3 = boost::spirit::x3;
 
 static_assert(std::is_same_v<std::size_t, std::uint64_t>, "one member type serves both");
 
@@ -36,15 +40,6 @@ bool parse_integer(const std::string& text, Integer& value) noexcept {
   if (result.ec != std::errc{} || result.ptr != end) return false;
   value = parsed;
   return true;
-}
-
-std::string join(const std::vector<std::string>& words, std::string_view separator) {
-  std::string text;
-  for (const std::string& word : words) {
-    if (!text.empty()) text += separator;
-    text += word;
-  }
-  return text;
 }
 
 bool is_number(SettingKind kind) noexcept {
@@ -116,37 +111,72 @@ std::optional<std::string> text_problem(const SettingRow& row, const std::string
 }
 
 std::string without_blanks(std::string_view text) {
-  std::string compact = compressors::with_plain_blanks(text);
-  std::erase(compact, ' ');
-  return compact;
+  return boost::erase_all_copy(compressors::with_plain_blanks(text), " ");
 }
 
-/// A number with what follows it, as in "1.5 MB".
-struct Quantity {
-  double number = 0;
-  std::string unit;  ///< as it was typed
+enum class Measure : std::uint8_t { Count, Bytes, Time, Rate, Slowness };
+
+struct Unit {
+  Measure measure = Measure::Count;
+  double factor = 1;  ///< in bytes or in microseconds
+  std::string usual;  ///< of the parts of a link: the name that transport/emulated reads
 };
 
-std::optional<Quantity> quantity_of(std::string_view text) {
-  text = compressors::trim(text);
-  if (text.starts_with('+') && !text.starts_with("+-")) text.remove_prefix(1);
+x3::symbols<Unit> make_units() {
+  x3::symbols<Unit> units;
+  const auto add = [&](const std::string& prefix, std::initializer_list<const char*> endings,
+                       const Unit& unit) {
+    for (const char* const ending : endings) units.add(prefix + ending, unit);
+  };
+  add("", {"b", "byte", "bytes"}, {Measure::Bytes, 1, ""});
+  double bytes = 1;
+  for (const std::string prefix : {"k", "m", "g", "t"}) {
+    bytes *= 1024;
+    for (const std::string& binary : {prefix, prefix + "i"})
+      add(binary, {"", "b", "byte", "bytes"}, {Measure::Bytes, bytes, ""});
+    add(prefix, {"bit", "bits", "bit/s", "bits/s", "bit/sec", "bitps", "bps", "b/s"},
+        {Measure::Rate, 1, prefix + "bit"});
+  }
+  add("", {"ns"}, {Measure::Time, 1e-3, "ns"});
+  add("", {"us", "\xc2\xb5s", "\xce\xbcs"}, {Measure::Time, 1, "us"});  // the micro sign, and mu
+  add("", {"ms"}, {Measure::Time, 1e3, "ms"});
+  add("", {"s", "sec"}, {Measure::Time, 1e6, "s"});
+  add("", {"min"}, {Measure::Time, 60e6, "min"});
+  add("", {"h"}, {Measure::Time, 3600e6, "h"});
+  add("", {"x"}, {Measure::Slowness, 1, "x"});
+  return units;
+}
+
+struct Quantity {
   double number = 0;
-  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
-  if (error != std::errc{} || !std::isfinite(number)) return std::nullopt;
-  return Quantity{number, without_blanks(text.substr(static_cast<std::size_t>(end - text.data())))};
+  Unit unit;
+};
+
+/// Reads a number with or without a unit, as in "1.5 MB". CLI11's AsNumberWithUnit would round the
+/// result to six digits, follow the locale, and refuse "Gb/s".
+std::optional<Quantity> quantity_of(std::string_view text) {
+  static const auto& units = *new x3::symbols<Unit>(make_units());  // never destroyed, as the table
+  const std::string plain = compressors::with_plain_blanks(text);
+  const std::string lower = compressors::lower_case(plain);
+  Quantity read;
+  const auto number = x3::double_[([&](auto& found) { read.number = x3::_attr(found); })];
+  const auto unit = units[([&](auto& found) { read.unit = x3::_attr(found); })];
+  auto at = lower.begin();
+  if (!x3::phrase_parse(at, lower.end(), number >> -unit >> x3::eoi, x3::lit(' ')))
+    return std::nullopt;
+  // Only a capital tells "MB/s" from "Mb/s". It means bytes, and such a rate is refused.
+  const bool counts_bytes = plain.find("B/") != plain.npos || plain.find("Bps") != plain.npos;
+  return std::isfinite(read.number) && !counts_bytes ? std::optional(read) : std::nullopt;
 }
 
 constexpr double kLargestExact = 0x1p53;  // Up to here a double holds every integer.
 
 /// Returns how many of a row's own units one `unit` is, or 0 if the row does not take it.
-double units_in(SettingKind kind, const std::string& unit) {
-  static constexpr auto kMicroseconds = std::to_array<std::pair<std::string_view, double>>(
-      {{"us", 1}, {"ms", 1e3}, {"s", 1e6}, {"sec", 1e6}, {"min", 60e6}, {"h", 3600e6}});
-  if (unit.empty()) return 1;
-  if (kind != SettingKind::Milliseconds && kind != SettingKind::Microseconds) return 0;
-  for (const auto& [name, microseconds] : kMicroseconds)
-    if (unit == name) return kind == SettingKind::Milliseconds ? microseconds / 1e3 : microseconds;
-  return 0;
+double units_in(SettingKind kind, const Unit& unit) {
+  if (unit.measure == Measure::Count) return 1;
+  if (unit.measure != Measure::Time) return 0;
+  if (kind == SettingKind::Milliseconds) return unit.factor / 1e3;
+  return kind == SettingKind::Microseconds ? unit.factor : 0;
 }
 
 std::string number_spelling(const SettingRow& row, const std::string& text) {
@@ -186,22 +216,8 @@ std::string choice_spelling(const SettingRow& row, const std::string& text) {
 /// Returns a rate, a delay or a slowness as transport/emulated reads it: "10gbit" for "10 Gb/s".
 std::string link_part_spelling(std::string_view part) {
   const auto quantity = quantity_of(part);
-  if (!quantity || quantity->unit.empty()) return std::string(part);
-  const std::string& typed = quantity->unit;
-  // Two numbers, as in "1gbit 50us", are refused, and the error must show them as they were typed.
-  if (typed.find_first_of("0123456789") != std::string::npos) return std::string(part);
-  std::string unit = compressors::lower_case(typed);
-  const std::string_view rest = std::string_view(unit).substr(1);
-  // Only a capital tells "MB/s" from "Mb/s". It means bytes, and such a rate is refused.
-  const bool counts_bytes =
-      typed.ends_with("Bps") || (typed.size() > 2 && typed.substr(1, 2) == "B/");
-  for (const std::string_view bits : {"bits", "bit/s", "bits/s", "bit/sec", "bitps", "bps", "b/s"})
-    if (rest == bits && !counts_bytes)
-      return compressors::number_text(quantity->number) + unit[0] + "bit";
-  if (unit == "\xc2\xb5s" || unit == "\xce\xbcs") unit = "us";  // with the micro sign, or with mu
-  if (counts_bytes) return std::string(part);
-  const std::string compact = without_blanks(part);
-  return compact.substr(0, compact.size() - typed.size()) + unit;
+  if (!quantity || quantity->unit.usual.empty()) return std::string(part);
+  return compressors::number_text(quantity->number) + quantity->unit.usual;
 }
 
 std::string link_spelling(std::string_view text) {
@@ -224,6 +240,16 @@ std::optional<bool> switch_of(std::string_view text) {
   for (const std::string_view off : {"0", "off", "false", "no", "n", "none", "disable", "disabled"})
     if (word == off) return false;
   return std::nullopt;
+}
+
+std::int64_t setting_number(const std::string& variable, const std::string& text) {
+  if (const SettingRow* const row = find_setting(variable)) {
+    if (is_number(row->kind)) return number_of(*row, config_from({{variable, text}}));
+    throw Error(Code::InvalidArgument, variable + " is no count, size or time");
+  }
+  const std::string_view word = compressors::unquoted(text);
+  if (const auto is_on = switch_of(word.empty() ? "0" : word)) return *is_on ? 1 : 0;
+  throw Error(Code::InvalidArgument, refusal_text(variable, word, "use 1 or 0"));
 }
 
 std::string spec_spelling(const std::string& text) {
@@ -312,7 +338,7 @@ std::string_view to_string(SettingKind kind) noexcept {
 std::string allowed_text(const SettingRow& row) {
   switch (row.kind) {
     case SettingKind::Choice:
-      return join(row.choices, ", ");
+      return boost::join(row.choices, ", ");
     case SettingKind::Unsigned:
       return "0 to " + std::to_string(std::numeric_limits<std::uint64_t>::max());
     case SettingKind::Bytes:
@@ -428,26 +454,20 @@ std::string bad_value_text(const SettingRow& row, const std::string& text,
 }
 
 double parse_rate(const std::string& text) {
-  const std::string rate = link_part_spelling(text);
-  const auto quantity = quantity_of(rate);
-  const std::string unit = quantity ? quantity->unit : "";
-  if (unit != "kbit" && unit != "mbit" && unit != "gbit")
+  const auto quantity = quantity_of(text);
+  if (!quantity || quantity->unit.measure != Measure::Rate)
     throw Error(Code::InvalidArgument, "write it in bits a second, as 500mbit or 2gbit");
-  return transport::parse_link(rate).bytes_per_second;
+  return transport::parse_link(link_part_spelling(text)).bytes_per_second;
 }
 
 bool parse_bytes(const std::string& text, std::uint64_t& bytes) noexcept try {
   if (parse_integer(text, bytes)) return true;
   const auto quantity = quantity_of(text);
   if (!quantity || quantity->number < 0) return false;
-  std::string unit = compressors::lower_case(quantity->unit);
-  const std::size_t prefix = unit.empty() ? unit.npos : std::string_view("kmgt").find(unit[0]);
-  const bool has_prefix = prefix != unit.npos;
-  if (has_prefix) unit.erase(0, unit.size() > 1 && unit[1] == 'i' ? 2 : 1);
-  if (!unit.empty() && unit != "b" && unit != "byte" && unit != "bytes") return false;
-  const double count =
-      std::ldexp(quantity->number, has_prefix ? 10 * (static_cast<int>(prefix) + 1) : 0);
-  if (count > kLargestExact || (!has_prefix && count != std::round(count))) return false;
+  const Unit& unit = quantity->unit;
+  if (unit.measure != Measure::Bytes && unit.measure != Measure::Count) return false;
+  const double count = quantity->number * unit.factor;
+  if (count > kLargestExact || (unit.factor == 1 && count != std::round(count))) return false;
   if (count > 0 && count < 1) return false;  // 0 often means something else
   bytes = static_cast<std::uint64_t>(std::llround(count));
   return true;

@@ -1,5 +1,5 @@
 // What kinds of settings there are: how each is read, written and checked. The table itself is in
-// config.cpp, and setting_names.cpp knows what else users call its rows.
+// config.cpp, and setting_names.cpp finds the row that a misspelt name means.
 #pragma once
 
 #include <chrono>
@@ -65,6 +65,10 @@ std::string value_text(const SettingRow& row, const Config& config);
 /// parameters. A value that is not allowed stays as it is.
 std::string agreed_text(const SettingRow& row, const Config& config);
 
+/// Returns the number that `text` gives a variable, as tersum_setting_number() describes it.
+/// Error InvalidArgument if the value is not allowed.
+std::int64_t setting_number(const std::string& variable, const std::string& text);
+
 /// Returns whether a word such as 1, on, No or none turns something on, or nullopt for other words.
 std::optional<bool> switch_of(std::string_view text);
 
@@ -94,7 +98,7 @@ std::string refusal_text(std::string_view variable, std::string_view text,
 const SettingRow* find_setting(std::string_view variable);
 
 /// Returns the variable among `known` that a user has meant by another name, or "" if that is not
-/// clear. It knows typos, other units, and the names of Horovod, NCCL and PyTorch.
+/// clear. It knows typos, other units, and other endings of a word.
 std::string meant_variable(std::string_view variable, const std::vector<std::string>& known);
 
 /// Returns the error for a name that is unknown but close to a known one, and else "".

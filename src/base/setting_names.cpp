@@ -1,8 +1,5 @@
 // Which variable a user has meant by a TERSUM_* name that is none.
-#include <algorithm>
-#include <array>
 #include <map>
-#include <utility>
 
 #include "compressors/text.hpp"
 #include "src/base/setting_kinds.hpp"
@@ -10,48 +7,10 @@
 namespace tersum {
 namespace {
 
-constexpr std::string_view kVariablePrefix = "TERSUM_";
-
-/// A variable of ours, and what Horovod, NCCL, PyTorch and habit call it. All are without prefix.
-struct OtherNames {
-  std::string_view ours;
-  std::string_view theirs;  ///< separated by blanks
-};
-constexpr auto kOtherNames = std::to_array<OtherNames>({
-    {"RANK", "GLOBAL_RANK WORLD_RANK"},
-    {"SIZE", "WORLD_SIZE GLOBAL_SIZE RANKS NRANKS NUM_RANKS NP NPROCS NUM_PROC"},
-    {"LOCAL_SIZE", "LOCAL_WORLD_SIZE LOCAL_RANKS NPROC_PER_NODE"},
-    {"ROOT", "MASTER MASTER_ADDR MASTER_PORT COMM_ID RENDEZVOUS_ADDR RENDEZVOUS_PORT"},
-    {"JOB", "JOB_ID JOB_NAME"},
-    {"SECRET", "SECRET_KEY"},
-    {"INTERFACE", "SOCKET_IFNAME IFNAME IFACE NIC NICS NETWORK_INTERFACE"},
-    {"PORT_RANGE", "PORTS"},
-    {"ADVERTISE_ADDRESS", "ADVERTISE_ADDR HOST_IP"},
-    {"HOST_ID", "HOSTNAME"},
-    {"TRANSPORT", "NET IB_DISABLE SHM_DISABLE CPU_OPERATIONS"},
-    {"EMULATE", "EMULATION"},
-    {"ENCRYPT", "ENCRYPTION"},
-    {"CONNECTIONS", "NSOCKS_PERTHREAD"},
-    {"TRAFFIC_CLASS", "IB_TC TOS"},
-    {"THREADS", "NUM_THREADS NTHREADS SOCKET_NTHREADS"},
-    {"JOIN_TIMEOUT_MS", "START_TIMEOUT GLOO_TIMEOUT_SECONDS"},
-    {"STALL_WARNING_MS", "STALL_CHECK_TIME_SECONDS STALL_CHECK_TIME STALL_CHECK_DISABLE"},
-    {"ALGORITHM", "ALGO HIERARCHICAL_ALLREDUCE"},
-    {"COMPRESSOR", "COMPRESS COMPRESSION"},
-    {"COMPRESSOR_RULES", "RULES COMPRESSION_RULES"},
-    {"COMPRESS_MIN_BYTES", "MIN_BYTES"},
-    {"BUCKET_BYTES", "FUSION_THRESHOLD FUSION_THRESHOLD_MB FUSION_BYTES BUCKET_CAP_MB"},
-    {"PLAN", "AUTOTUNE"},
-    {"TRACE", "TIMELINE TIMELINE_FILENAME TRACE_DIR TRACE_FILE"},
-    {"METRICS", "METRICS_DIR"},
-    {"LOG", "DEBUG DEBUG_LEVEL LOG_LEVEL LOGGING VERBOSE VERBOSITY"},
-    {"PLUGINS", "PLUGIN_PATH LOAD"},
-});
-
 /// Returns a name in lower case, and without the prefixes that say whose it is.
 std::string bare_name(std::string_view variable) {
   std::string name = compressors::lower_case(variable);
-  for (const std::string_view prefix : {"tersum_", "torch_", "horovod_", "nccl_"})
+  for (const std::string_view prefix : {"tersum_", "torch_"})
     if (name.starts_with(prefix)) name.erase(0, prefix.size());
   return name;
 }
@@ -63,9 +22,13 @@ std::string without_unit(std::string name) {
   return name;
 }
 
-std::string without_underscores(std::string name) {
-  std::erase(name, '_');
-  return name;
+/// Returns whether two names are single words with one stem, as "encrypt" and "encryption" are.
+bool share_a_stem(std::string_view a, std::string_view b) {
+  constexpr std::size_t kStem = 6;
+  const auto is_long_word = [](std::string_view name) {
+    return name.size() >= kStem && name.find('_') == std::string_view::npos;
+  };
+  return is_long_word(a) && is_long_word(b) && a.starts_with(b.substr(0, kStem));
 }
 
 /// Returns the variable of the name that `name` nearly is, or "".
@@ -82,18 +45,11 @@ std::string nearest_variable(const std::string& name,
 
 std::string meant_variable(std::string_view variable, const std::vector<std::string>& known) {
   const std::string name = bare_name(variable);
-  const std::string letters = without_underscores(name);
-  for (const auto& [ours, theirs] : kOtherNames) {
-    for (const std::string_view other : compressors::split(theirs, ' ')) {
-      const std::string other_letters = without_underscores(compressors::lower_case(other));
-      if (letters == other_letters || letters == "gloo" + other_letters)
-        return std::string(kVariablePrefix) + std::string(ours);
-    }
-  }
   std::map<std::string, std::string> by_name;
   std::map<std::string, std::string> by_name_without_unit;
   for (const std::string& candidate : known) {
     const std::string bare = bare_name(candidate);
+    if (share_a_stem(name, bare)) return candidate;
     by_name[bare] = candidate;
     if (bare.ends_with("_ms") || bare.ends_with("_us") || bare.ends_with("_bytes"))
       by_name_without_unit[without_unit(bare)] = candidate;

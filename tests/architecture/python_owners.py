@@ -47,7 +47,7 @@ RULES = [
     Rule(
         "only the policy reads the environment",
         ("_attach/policy.py",),
-        r"environb?|getenvb?|_bytes_of_setting",
+        r"environb?|getenvb?",
     ),
 ]
 

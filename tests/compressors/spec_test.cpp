@@ -50,7 +50,6 @@ TEST(Spec, CanonicalFormNamesAllParametersAndOrdersDecorators) {
 TEST(Spec, MistakesNameTheNearestRightWord) {
   EXPECT_THAT(refusal("topkk"), AllOf(HasSubstr("topkk"), HasSubstr("did you mean 'topk'")));
   EXPECT_THAT(refusal("TOP-K"), HasSubstr("did you mean 'topk'"));
-  EXPECT_THAT(refusal("sign+error_feedback"), HasSubstr("did you mean 'ef'"));
   EXPECT_THAT(refusal("qint:bit=4"), AllOf(HasSubstr("'bit'"), HasSubstr("did you mean 'bits'")));
   EXPECT_THAT(refusal("qint:rounding=nearst"), HasSubstr("did you mean 'nearest'"));
   EXPECT_THAT(refusal("sign+eff"), AllOf(HasSubstr("+eff"), HasSubstr("did you mean 'ef'")));
@@ -248,6 +247,8 @@ TEST(Text, GlobsMatchWholeNames) {
   EXPECT_FALSE(glob_match("abc", "abcd"));
   EXPECT_FALSE(glob_match("abcd", "abc"));
   EXPECT_TRUE(glob_match("*ab", "aaab"));
+  EXPECT_TRUE(glob_match("a[01]", "a[01]"));
+  EXPECT_FALSE(glob_match("a[01]", "a0"));
 }
 
 TEST(Text, NumbersReadBackAsTheyWere) {

@@ -6,8 +6,9 @@ import re
 import pytest
 import tersum
 from settings_support import exchange, info, values_of
-from tersum import _settings
+from tersum import _names, _settings
 from tersum._communicator import _configuration
+from tersum_auto import _waiting
 
 SPELLINGS = {
     "LOG": {"INFO": "info", "Warning": "warn", "FATAL": "error", "0": "off", "1": "info"},
@@ -88,6 +89,36 @@ def test_the_library_holds_the_values_that_python_reads():
     assert values_of(document).items() >= expected.items()
 
 
+def test_python_gets_numbers_and_switches_from_the_library(monkeypatch):
+    for typed, number in {"'1.5 mb'\r": 1536 << 10, "010": 10, "": 25 << 20, "?": 25 << 20}.items():
+        monkeypatch.setenv("TERSUM_BUCKET_BYTES", typed)
+        assert _settings.number("TERSUM_BUCKET_BYTES") == number
+    for typed, is_on in {'"Y"\r': True, "\u00a0Disabled": False, "": False, "2": None}.items():
+        monkeypatch.setenv("HOROVOD_STALL_CHECK_DISABLE", typed)
+        assert _settings.switch("HOROVOD_STALL_CHECK_DISABLE") is is_on
+
+
+def test_tersum_auto_takes_the_librarys_words_for_off(monkeypatch):
+    for name in _waiting._FURTHER:
+        monkeypatch.setenv(f"TERSUM_{name}", '"Disabled"\r')
+    assert not _waiting._is_asked_for()
+    monkeypatch.setenv("TERSUM_TORCH_OVERLAP", "y")
+    assert _waiting._is_asked_for()
+
+
+def test_a_fraction_is_read_exactly():
+    for tenths in range(1, 2000, 7):
+        typed = f"{tenths // 10}.{tenths % 10}"
+        assert _settings.spelling("TERSUM_TIMEOUT_MS", f"{typed}h") == str(tenths * 360_000)
+        assert _settings.spelling("TERSUM_RATE_LIMIT", f"{typed}Gb/s") == f"{tenths / 10:g}gbit"
+
+
+def test_brackets_in_a_pattern_stand_for_themselves():
+    names = ["a0", "a[0]", "a[01]", "a[", "a]"]
+    for glob, matched in {"a[01]": ["a[01]"], "a[?]": ["a[0]"], "a[": ["a["], "?]": ["a]"]}.items():
+        assert list(filter(_names.pattern_of(glob).fullmatch, names)) == matched
+
+
 def test_every_default_and_every_blank_value_passes_with_a_windows_line_end():
     defaults = values_of(info()[1])
     for values in defaults, dict.fromkeys(defaults, ""):
@@ -114,7 +145,12 @@ def test_a_secret_of_spaces_stays_a_secret():
         ("EMULATE", "1gbit 50us", '"1gbit 50us" is not allowed'),
         ("TRANSPORT", "1", "allowed: auto, tcp, shm, ucx"),
         ("ALGORITHM", "tree", "allowed: auto, direct"),
-        ("COMPRESSOR", "int8", "did you mean 'qint:bits=8'?"),
+        ("COMPRESSOR", "int8", "tersum-info lists all methods"),
+        *(("BUCKET_BYTES", text, "suffixes") for text in ["M", "nan", "infK", "1e999", "0x10"]),
+        *(("BUCKET_BYTES", text, "suffixes") for text in ["1 000", "64Mbit", "5s", "9" * 400]),
+        *(("TIMEOUT_MS", text, "milliseconds") for text in ["s", "nan", "1e300h", "5m", "1,5s"]),
+        *(("RATE_LIMIT", text, "in bits a second") for text in ["10", "10G", "nan gbit", "5ms"]),
+        ("RATE_LIMIT", "2tbit", "1kbit to 1000gbit"),
     ],
 )
 def test_an_ambiguous_value_is_refused_and_shown_in_full(name, value, words):
@@ -122,20 +158,14 @@ def test_an_ambiguous_value_is_refused_and_shown_in_full(name, value, words):
 
 
 @pytest.mark.everyday
-def test_another_name_of_a_setting_is_an_error_that_suggests_ours():
+def test_a_name_close_to_a_setting_is_an_error_that_suggests_it():
     for right, names in {
-        "SIZE": "WORLD_SIZE WORLDSIZE RANKS GLOBAL_SIZE",
-        "RANK": "GLOBAL_RANK",
-        "LOCAL_SIZE": "LOCAL_WORLD_SIZE",
-        "ROOT": "MASTER_ADDR COMM_ID",
-        "BUCKET_BYTES": "FUSION_THRESHOLD BUCKET_SIZE BUCKET_MB BUCKETBYTES",
-        "TRACE": "TIMELINE HOROVOD_TIMELINE",
-        "LOG": "DEBUG LOG_LEVEL LOGLEVEL NCCL_DEBUG Log",
-        "INTERFACE": "SOCKET_IFNAME GLOO_IFACE GLOO_SOCKET_IFNAME INTERFCAE",
-        "ALGORITHM": "ALGO",
-        "PLAN": "AUTOTUNE",
+        "BUCKET_BYTES": "BUCKET_SIZE BUCKET_MB BUCKETBYTES",
+        "LOG": "Log LOGG",
+        "INTERFACE": "INTERFCAE",
+        "ENCRYPT": "ENCRYPTION",
+        "EMULATE": "EMULATION",
         "TIMEOUT_MS": "TIMEOUT TIMEOUT_SECONDS",
-        "STALL_WARNING_MS": "STALL_CHECK_TIME_SECONDS",
         "COMPRESSOR": "COMPRESSION COMPRESER TORCH_COMPRESSOR",
         "PLUGINS": "PLUGIN",
         "AUTO": "ATUO",
@@ -148,19 +178,17 @@ def test_another_name_of_a_setting_is_an_error_that_suggests_ours():
 @pytest.mark.parametrize(
     ("name", "value", "right"),
     [
-        ("COMPRESSOR", "topk+error_feedback", "ef"),
         ("COMPRESSOR", "top_k", "topk"),
-        ("COMPRESSOR", "float16", "fp16"),
-        ("COMPRESSOR", "fp32", "none"),
+        ("COMPRESSOR", "fp32", None),
         ("COMPRESSOR", "preset:laen", "lean"),
-        ("COMPRESSOR", "topk:density=0.1", "ratio"),
+        ("COMPRESSOR", "topk:ration=0.1", "ratio"),
         ("COMPRESSOR", "fp4", None),
         ("COMPRESSOR", "gzip", None),
         ("COMPRESSOR", "topk+nesterov", None),
         ("COMPRESSOR", "preset:fast", None),
         ("COMPRESSOR", "qint:levels=4", None),
-        ("COMPRESSOR_RULES", "*=sign+feedback", "ef"),
-        ("TRANSPORT", "Socket", "tcp"),
+        ("COMPRESSOR_RULES", "*=sign+eff", "ef"),
+        ("TRANSPORT", "TPC", "tcp"),
         ("TRANSPORT", "udp", None),
         ("TRANSPORT", "nccl", None),
         ("POLICY", "lifo", None),

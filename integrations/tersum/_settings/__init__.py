@@ -14,14 +14,42 @@ def variable(name: str) -> str:
     So " INFO" is "info", "1.5mb" is "1536K", and a switch is "1" or "0". An invalid value is only
     trimmed, and is reported by whoever uses it. Raises InvalidArgument if `name` is misspelt.
     """
-    return _spelling(name, os.environ[name]) if name in os.environ else ""
+    return spelling(name, os.environ[name]) if name in os.environ else ""
 
 
-def _spelling(name: str, value: str) -> str:
+def spelling(name: str, value: str) -> str:
     """Returns the usual spelling of `value` for the variable `name`."""
     usual = ctypes.c_char_p()
     call("setting_spelling", os.fsencode(name), os.fsencode(value), ctypes.byref(usual))
     return os.fsdecode(usual.value or b"")
+
+
+def number(name: str) -> int:
+    """Returns a setting of the library that is a count, a size in bytes or a time in its own unit.
+
+    It is the default if the variable is unset or invalid. Connecting reports an invalid value.
+    """
+    try:
+        return _number(name, os.environ.get(name, ""))
+    except InvalidArgument:
+        return _number(name, "")
+
+
+def switch(name: str) -> bool | None:
+    """Returns whether a variable such as TERSUM_TORCH_OVERLAP is on. One that is unset is off.
+
+    The result is None if the value is no word for on or off.
+    """
+    try:
+        return bool(_number(name, os.environ.get(name, "")))
+    except InvalidArgument:
+        return None
+
+
+def _number(name: str, value: str) -> int:
+    result = ctypes.c_int64()
+    call("setting_number", os.fsencode(name), os.fsencode(value), ctypes.byref(result))
+    return result.value
 
 
 def check_torch_variables() -> None:

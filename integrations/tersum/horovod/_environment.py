@@ -13,7 +13,7 @@ _TRANSLATED = {
     "HOROVOD_STALL_CHECK_TIME_SECONDS": ("stall_warning_ms", lambda value: round(1000 * float(value))),
     "HOROVOD_GLOO_IFACE": ("interface", str),
     "HOROVOD_GLOO_TIMEOUT_SECONDS": ("join_timeout_ms", lambda value: round(1000 * float(value))),
-    "HOROVOD_LOG_LEVEL": ("log", lambda value: {"warning": "warn", "fatal": "error"}.get(value.lower(), value.lower())),
+    "HOROVOD_LOG_LEVEL": ("log", lambda value: _settings.spelling("TERSUM_LOG", value)),
 }
 # Read by this package, or written for programs that read them.
 _KNOWN = {
@@ -51,7 +51,7 @@ _NEEDLESS = {
 
 
 def is_on(name):
-    return os.environ.get(name, "0").strip().lower() not in ("", "0", "false", "no", "off")
+    return _settings.switch(name) is not False
 
 
 def job_goes_on_without_joined():
@@ -61,7 +61,7 @@ def job_goes_on_without_joined():
 
 def match_timeout_ms():
     """With TensorFlow: how long all ranks may wait in calls that find no match. 0 stands for no limit."""
-    value = os.environ.get(_MATCH_TIMEOUT) or "30"
+    value = _settings.variable(_MATCH_TIMEOUT) or "30"
     if not re.fullmatch(r"\d{1,9}(\.\d*)?", value):
         raise ValueError(f"{_MATCH_TIMEOUT}={value} is no number of seconds")
     return round(1000 * float(value))
@@ -77,8 +77,9 @@ def check_size(size):
 def settings():
     """What the HOROVOD_* variables say, as settings of tersum.Communicator. TERSUM_* variables beat them."""
     result = {}
-    for name, value in os.environ.items():
-        if not name.startswith("HOROVOD_") or name in _KNOWN or _BUILD.match(name) or not value:
+    for name in os.environ:
+        value = _settings.variable(name) if name.startswith("HOROVOD_") else ""
+        if not value or name in _KNOWN or _BUILD.match(name):
             continue
         if name == _MATCH_TIMEOUT and "tersum.horovod._operator" in sys.modules:
             continue
@@ -88,7 +89,7 @@ def settings():
                 continue
             try:
                 result[setting] = convert(value)
-            except ValueError:
+            except (ValueError, OverflowError):
                 raise ValueError(f"{name}={value} is no number") from None
         elif name not in _NEEDLESS or is_on(name):
             reason = _NEEDLESS.get(name, "docs/reference/settings.md lists Tersum's settings")

@@ -154,8 +154,8 @@ def require_launcher(group: dist.ProcessGroup) -> None:
     """
     if (store := store_of_launcher()) is None:
         return
-    given = _settings.variable("TERSUM_JOIN_TIMEOUT_MS")
-    grace = (int(given) if given.isdigit() else _GRACE_MS) / 1000
+    name = "TERSUM_JOIN_TIMEOUT_MS"
+    grace = (_settings.number(name) if _settings.variable(name) else _GRACE_MS) / 1000
     missing, begin, has_warned = dist.get_process_group_ranks(group), time.monotonic(), False
     while missing := _missing(store, missing):
         waited = time.monotonic() - begin

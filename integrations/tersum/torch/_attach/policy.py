@@ -13,14 +13,11 @@ from ..._communicator import _configuration
 from ..._library import Error
 from ..._output import Log
 from .._gradients import rules as _rules
-from .._gradients.fusion import _bytes_of_setting
 from .._gradients.rules import Choice
 from .._rendezvous import problem_with_settings
 from .estimates.choices import NONE, VARIABLES, Choices
 
 AUTO, ALL_CALLS = "TERSUM_AUTO", "TERSUM_TORCH_ALL_CALLS"
-_ON, _OFF = ("1", "on", "true", "yes"), ("", "0", "off", "false", "no")
-_COMPRESS_MIN_BYTES = 4096
 
 
 def _value(name: str) -> str:
@@ -39,8 +36,8 @@ def has_rules() -> bool:
 
 
 def is_on(name: str) -> bool:
-    """Returns whether the environment variable `name` is 1, on, true or yes, ignoring case."""
-    return _word(name) in _ON
+    """Returns whether the environment variable `name` is a word for on, such as 1 or yes."""
+    return bool(_settings.switch(name))
 
 
 def is_verbose() -> bool:
@@ -71,7 +68,7 @@ def _check_variables(switches: list[str], problem: str) -> str:
     """
     problem = problem or problem_with_settings(needs_secret=False)
     for name in switches:
-        if not problem and _word(name) not in _ON + _OFF:
+        if not problem and _settings.switch(name) is None:
             problem = f"{name}={_word(name)} is not a boolean: use 1 or 0"
     if problem and not _others_would_wait():
         raise ValueError(problem)
@@ -198,7 +195,8 @@ def _problem_with(spec: str) -> str:
         if other := problem_with_settings(needs_secret=False):
             return other
         cause = str(error).replace("TERSUM_COMPRESSOR", AUTO).rstrip(".")
-        if spec.lower() in (*_ON, *_OFF, "auto"):  # The nearest name of a compressor would mislead.
+        # For these words, the nearest name of a compressor would mislead.
+        if _settings.switch(AUTO) is not None or spec.lower() == "auto":
             cause = f"{AUTO}={spec} is invalid, because the variable is no switch"
         return (
             f"{cause}. {AUTO} takes a compressor spec such as preset:lean, or none for only what "
@@ -238,8 +236,7 @@ class Limits(NamedTuple):
 def limits() -> Limits:
     """Returns these settings as they are now, since the library reads them when it connects."""
     names = "COMPRESS_MIN", "DEVICE_SLICE", "DEVICE_CREDIT", "DELTA"
-    least, *others = (_bytes_of_setting(f"TERSUM_{name}_BYTES", 0) for name in names)
-    return Limits(least if _value("TERSUM_COMPRESS_MIN_BYTES") else _COMPRESS_MIN_BYTES, *others)
+    return Limits(*(_settings.number(f"TERSUM_{name}_BYTES") for name in names))
 
 
 def setting_against_rdma() -> str:

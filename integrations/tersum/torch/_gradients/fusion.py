@@ -9,29 +9,17 @@ from __future__ import annotations
 import bisect
 import itertools
 import math
-import re
 from collections.abc import Iterable, Mapping, Sequence
 
 from ... import _settings
 
 _SMALL = 4096  # smaller pieces, in bytes, stay uncompressed unless TERSUM_COMPRESS_MIN_BYTES is set
-_MIB = 1 << 20
-
-
-def _bytes_of_setting(name: str, default: int) -> float:
-    """Returns the number of bytes in the environment variable `name`, such as "25M" or "1GiB".
-
-    Returns `default` if it is unset, empty or 0, and infinity if it cannot be parsed.
-    """
-    found = re.fullmatch(r"(\d*)([KMGT]?)", _settings.variable(name))
-    if found is None:
-        return math.inf
-    return int(found[1] or 0) << 10 * " KMGT".index(found[2] or " ") or default
+_DEVICE_SLICE = 32 << 20  # the most bytes that the library chooses for a slice on GPUs
 
 
 def bucket_bytes(wanted: int) -> int:
     """Returns `wanted`, but at least 1 and at most TERSUM_BUCKET_BYTES, by default 25 MiB."""
-    return max(1, int(min(wanted, _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB))))
+    return max(1, int(min(wanted, _settings.number("TERSUM_BUCKET_BYTES"))))
 
 
 def stubs_of(sizes: Sequence[int], parameters: Sequence[str], bucket: int) -> dict[int, int]:
@@ -96,8 +84,8 @@ def _largest_bucket(chosen: int) -> float:
     if _settings.variable("TERSUM_PLAN") == "auto":
         return math.inf
     return chosen or max(
-        _bytes_of_setting("TERSUM_BUCKET_BYTES", 25 * _MIB),
-        _bytes_of_setting("TERSUM_DEVICE_SLICE_BYTES", 32 * _MIB),
+        _settings.number("TERSUM_BUCKET_BYTES"),
+        _settings.number("TERSUM_DEVICE_SLICE_BYTES") or _DEVICE_SLICE,
     )
 
 

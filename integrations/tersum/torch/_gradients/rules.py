@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import functools
-import re
 import weakref
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -15,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _settings, _unused
 from ..._library import Error, InvalidArgument
-from ..._names import without_wrappers
+from ..._names import pattern_of, without_wrappers
 from ..._output import Log
 from .._compressed import compressed_bytes
 from .._errors import translated
@@ -94,12 +92,6 @@ parents: weakref.WeakKeyDictionary[Any, Parent] = weakref.WeakKeyDictionary()
 _settled: set[Rule] = set()  # rules from the environment that have matched or been reported
 
 
-@functools.cache
-def _pattern(glob: str) -> re.Pattern[str]:
-    """Compiles a glob, in which only * and ? are special, into a regular expression."""
-    return re.compile(re.escape(glob).replace(r"\*", ".*").replace(r"\?", "."))
-
-
 class Rule(NamedTuple):
     """A pattern of parameter names, and the compressor spec for those that match it."""
 
@@ -108,7 +100,7 @@ class Rule(NamedTuple):
 
     def matches(self, names: Iterable[str]) -> bool:
         """Returns whether the pattern matches any of the names in full. * and ? are wildcards."""
-        return any(map(_pattern(self.glob).fullmatch, names))
+        return any(map(pattern_of(self.glob).fullmatch, names))
 
     def matches_module(self, names: Iterable[str], shards: int) -> bool:
         """Returns whether the pattern matches a fully_shard() module by any of its `names`.

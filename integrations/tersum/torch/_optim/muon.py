@@ -7,7 +7,6 @@ alone, always in bf16, which is slow on most CPUs.
 
 from __future__ import annotations
 
-import fnmatch
 import math
 import re
 from collections.abc import Callable, Iterable
@@ -17,6 +16,7 @@ import torch
 from torch import nn
 from torch.optim.adamw import adamw as adamw_step
 
+from ..._names import pattern_of
 from .._replicas import is_spread
 from .._wrappers import is_fsdp1
 
@@ -54,7 +54,8 @@ def split_for_muon(
     Muon gets the matrices, except for embeddings, the output layer, and weights tied to these.
 
     model: the model whose parameters are split.
-    adamw: name patterns of further parameters for AdamW, such as "*.router.weight".
+    adamw: name patterns of further parameters for AdamW, such as "*.router.weight". As in
+        rules, only * and ? are wildcards.
 
     Returns two dicts from names to parameters: Muon's first, then AdamW's. Raises TypeError if
     `model` is not a module, and ValueError if a pattern matches nothing or the model uses
@@ -77,7 +78,7 @@ def split_for_muon(
     others = _embeddings_and_heads(model)
     for pattern in [adamw] if isinstance(adamw, str) else adamw:
         every_name = model.named_parameters(remove_duplicate=False)
-        matched = [p for name, p in every_name if fnmatch.fnmatchcase(name, pattern)]
+        matched = [p for name, p in every_name if pattern_of(pattern).fullmatch(name)]
         if not matched:
             raise ValueError(
                 f"adamw={pattern!r} matches no parameter. Names look like "

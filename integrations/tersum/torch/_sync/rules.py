@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import fnmatch
 from collections.abc import Collection, Mapping
+
+from ..._names import pattern_of
 
 
 def with_rules(method: str, rules: Mapping[str, str] | None) -> str:
@@ -17,8 +18,8 @@ def _applies(rule: str, names: Collection[str]) -> bool:
     It also returns True for a malformed rule, so that the library gets it and reports it.
     """
     pattern, equals, _ = rule.partition("=")
-    pattern = pattern.strip().replace("[", "[[]")
-    return not (equals and pattern) or any(fnmatch.fnmatchcase(name, pattern) for name in names)
+    pattern = pattern.strip()
+    return not (equals and pattern) or any(map(pattern_of(pattern).fullmatch, names))
 
 
 def check(method: str, names: Collection[str]) -> None:
