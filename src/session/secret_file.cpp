@@ -81,6 +81,7 @@ std::optional<std::string> read_secret_file(const std::string& path) {
   if (!has_trusted_owner(path, about)) refuse_secret_file(path, "belongs to another user" + anew);
   if ((about.st_mode & (S_IRWXG | S_IRWXO)) != 0)
     refuse_secret_file(path, "is open to other users, but must have mode 0600" + anew);
+  if (about.st_size > 4096) refuse_secret_file(path, "is larger than the limit of 4 KiB" + anew);
   std::string text(4096, '\0');
   const ssize_t bytes = ::read(file.get(), text.data(), text.size());
   if (bytes < 0) refuse_secret_file(path, "cannot be read" + reason_of(errno));

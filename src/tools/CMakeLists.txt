@@ -28,13 +28,25 @@ target_compile_options(tersum_settings PRIVATE -ffunction-sections -fdata-sectio
 target_link_libraries(tersum_settings PRIVATE tersum_compressors tersum_options)
 target_link_options(tersum_settings INTERFACE LINKER:--gc-sections)
 
+# The reader of the files that people give to the tools.
+add_library(tersum_text_file STATIC input/text_file.cpp)
+target_link_libraries(tersum_text_file PUBLIC tersum_include PRIVATE tersum_options Boost::headers)
+target_include_directories(tersum_text_file PUBLIC ${TERSUM_ROOMS_DIR}/src)
+
+# A job's hosts. It takes two files of the transport, whose library would bring UCX along. The helpers for text
+# come with the settings.
+add_library(tersum_hosts STATIC input/host_list.cpp run/hosts.cpp
+  ../../transport/base/descriptor.cpp ../../transport/base/network_interfaces.cpp)
+target_link_libraries(tersum_hosts PRIVATE tersum_text_file tersum_options Boost::headers Threads::Threads)
+target_include_directories(tersum_hosts PRIVATE ${TERSUM_ROOMS_DIR}/compressors ${TERSUM_ROOMS_DIR}/transport)
+
 # tersum-run. Whoever links tersum_launcher also links the settings: these, or those of libtersum.
 add_library(tersum_launcher STATIC run/job.cpp run/elastic.cpp run/child.cpp
   run/family.cpp run/guard.cpp run/shared_memory.cpp run/signals.cpp standard_streams.cpp
-  run/agent.cpp run/hosts.cpp run/launcher.cpp run/remote.cpp
+  run/agent.cpp run/launcher.cpp run/remote.cpp
   run/io/loop.cpp run/io/messages.cpp run/io/output.cpp run/io/relay.cpp run/io/writer.cpp)
 target_link_libraries(tersum_launcher PUBLIC tersum_include
-  PRIVATE tersum_options Boost::headers nlohmann_json::nlohmann_json Threads::Threads)
+  PRIVATE tersum_hosts tersum_options Boost::headers nlohmann_json::nlohmann_json Threads::Threads)
 target_include_directories(tersum_launcher PUBLIC ${TERSUM_ROOMS_DIR}/src PRIVATE ${TERSUM_ROOMS_DIR}/transport)
 add_executable(tersum-run tersum_run.cpp)
 target_link_libraries(tersum-run PRIVATE tersum_launcher tersum_settings tersum_options CLI11::CLI11)
@@ -61,6 +73,6 @@ foreach(table short_tasks language)  # its evidence is built in
 endforeach()
 configure_file(plan/built_in_tables.cpp.in built_in_tables.cpp @ONLY)
 add_executable(tersum-plan ${plan_sources} ${CMAKE_CURRENT_BINARY_DIR}/built_in_tables.cpp standard_streams.cpp)
-target_link_libraries(tersum-plan PRIVATE tersum_shared_runtime tersum_options CLI11::CLI11
+target_link_libraries(tersum-plan PRIVATE tersum_text_file tersum_shared_runtime tersum_options CLI11::CLI11
   nlohmann_json::nlohmann_json)
 install(TARGETS tersum-plan RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})

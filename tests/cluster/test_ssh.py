@@ -45,7 +45,8 @@ def test_four_ranks_on_two_hosts_get_their_places_and_awkward_text(site):
 
 
 def test_a_hostfile_with_localhost_another_port_and_key_and_a_firewall(site):
-    (site.folder / "hosts").write_text("# ours\nlocalhost slots=1\n\nb slots=4 # large\r\nc:8\n")
+    hosts = "\ufefflocalhost slots=1\r\n\r\nb\u00a0max_slots=4 # large\r\nc:8\r\n"
+    (site.folder / "hosts").write_bytes(hosts.encode())
     (site.ssh / "id_ed25519").rename(site.folder / "my key")
     for host in site.a, site.b:
         host.filter_input("tcp dport { 2222, 40000-40019 } accept")
@@ -74,7 +75,7 @@ def test_no_rank_starts_unless_every_host_is_known_and_accepts_the_key(site):
     site.know_keys(a="host_key", b="host_key")
     assert "Permission denied" in refusal(*FOUR, "-i", site.ssh / "other_key")
     output = refusal("-np", 2, "-H", "a:2", "--network-interface=ib7")
-    assert "node1: no network interface ib7" in output
+    assert "node1: no network interface 'ib7'" in output
     site.b.filter_input()
     output = refusal("-np", 2, "-H", "b:2", "--start-timeout=1")
     assert (
@@ -187,7 +188,7 @@ def test_an_alias_of_ssh_and_an_address_of_ipv6_name_hosts(site):
         host.run(f"ip address add fd00::{number}/64 dev eth0 nodad")
     aliases = "Host first\n HostName fd00::1\n HostKeyAlias a\nHost fd00::2\n HostKeyAlias b\n"
     (site.ssh / "config").write_text(aliases)
-    job = site.launch(TERSUM_RUN, "-n2", "-H", "root@first,[fd00::2]:1", *LAUNCHED, TASK="sum")
+    job = site.launch(TERSUM_RUN, "-n2", "-H", "root@first,root@[fd00::2]:1", *LAUNCHED, TASK="sum")
     assert [rank["sum"] for rank in reports(job.end())] == [11, 11]
 
 

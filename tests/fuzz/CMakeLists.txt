@@ -1,6 +1,7 @@
 # Bytes and texts from outside: fixed seeds, bounded work. Most useful in the asan-ubsan build.
 file(GLOB decoders CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_decoder*.cpp)
-foreach(reader csv evidence table text_file timeline_file trace_file)
+list(APPEND decoders ${PROJECT_SOURCE_DIR}/src/tools/input/text_file.cpp)
+foreach(reader csv evidence table timeline_file trace_file)
   list(APPEND decoders ${PROJECT_SOURCE_DIR}/src/tools/plan/${reader}.cpp)
 endforeach()
 add_library(tersum_decoders STATIC ${decoders})

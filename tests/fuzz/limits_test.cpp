@@ -15,6 +15,7 @@
 #include "src/session/session.hpp"
 #include "src/tools/plan/trace_file.hpp"
 #include "tersum/model_sync.hpp"
+#include "transport/base/nccl_settings.hpp"
 #include "transport/control/frames.hpp"
 
 namespace tersum::test {
@@ -61,6 +62,11 @@ TEST_F(SizeLimit, OfSpecsAndRules) {
   }
   expect_too_large([&] { compressors::CompressorRules("none", padded("", (16 << 20) + 1), 0); },
                    "limit is 16 MiB");
+}
+
+TEST_F(SizeLimit, OfNcclsFileOfSettings) {
+  EXPECT_EQ(transport::nccl_file_bytes(sparse_file("nccl.conf", 64 << 10)).size(), 64u << 10);
+  expect_too_large([] { transport::nccl_file_bytes("/dev/zero"); }, "limit of 64 KiB");
 }
 
 TEST_F(SizeLimit, OfTablesAndTimelines) {

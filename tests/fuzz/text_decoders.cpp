@@ -1,4 +1,5 @@
 // Readers of what people type or save: specs, rules, tables and timelines.
+#include <sstream>
 #include <string_view>
 
 #include "compressors/rules.hpp"
@@ -74,7 +75,10 @@ std::vector<Decoder> text_decoders() {
            "name\tnumel\tfwd_flops_per_sample\na\t8\t100\n"}),
       text_reader(
           "timeline",
-          [](const std::string& text) { require_times(tools::parse_timeline(text, "timeline")); },
+          [](const std::string& text) {
+            std::stringbuf bytes(text);
+            require_times(tools::parse_timeline(bytes, "timeline"));
+          },
           {kTimeline}),
       text_reader("evidence",
                   [](const std::string& text) { tools::parse_evidence(text, "evidence", "task"); },

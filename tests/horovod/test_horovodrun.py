@@ -46,7 +46,7 @@ def test_wrong_commands_name_the_fault():
         "-np 3 -H localhost:2": "slots for 2",
         "-np 1 -H localhost:x": "'localhost:x' is neither",
         "-np 1 --hosts=-oProxyCommand=x": "is neither HOST:SLOTS",
-        "-np 1 --hostfile missing": "cannot read the hostfile missing",
+        "-np 1 --hostfile missing": "cannot read missing: No such file",
         "-np 1 --config-file missing": "cannot read --config-file missing",
         "-np 1 --min-np 2": "must be from 1 to -np 1",
         "-np 1 --mpi-args=-v": "Run mpirun",
@@ -81,20 +81,6 @@ for line in "import horovod.spark.keras", "from horovod import ray", "import hor
     assert results == "['0', '1']"
     names = [error.split("does not support ")[1].split(".")[0] for error in errors]
     assert names == ["Spark", "Ray", "MXNet"]
-
-
-def test_a_missing_package_is_named_before_any_rank_starts():
-    program = """
-import sys, horovod, horovod.runner.launch
-sys.modules.update(yaml=None, cloudpickle=None)
-try:
-    horovod.run(lambda: 0)
-except ImportError as error:
-    print(error)
-horovod.runner.launch.run_commandline()
-"""
-    done = start("python3", "-c", program, "-np", "1", "--config-file", "job.yaml", "true")
-    assert "pip install cloudpickle" in done.stdout and "pip install pyyaml" in done.stderr
 
 
 @pytest.mark.parametrize("file", ["horovod/__init__.py", "horovod-0.28.1.dist-info/METADATA"])

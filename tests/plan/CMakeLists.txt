@@ -3,9 +3,9 @@ if(TERSUM_TOOLS)
   set(plan ${PROJECT_SOURCE_DIR}/src/tools/plan)
   tersum_test(plan_test
     SOURCES trace_file_test.cpp forecast_test.cpp saved_tables_test.cpp sync_forecast_test.cpp
-            ${plan}/trace_file.cpp ${plan}/timeline_file.cpp ${plan}/csv.cpp ${plan}/table.cpp ${plan}/text_file.cpp
+            ${plan}/trace_file.cpp ${plan}/timeline_file.cpp ${plan}/csv.cpp ${plan}/table.cpp
             ${plan}/sync_forecast.cpp
-    LIBS tersum_runtime nlohmann_json::nlohmann_json)
+    LIBS tersum_text_file tersum_runtime nlohmann_json::nlohmann_json)
 
   find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
   add_test(NAME plan.tersum_plan COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/tersum_plan_test.py

@@ -53,6 +53,7 @@ TEST(SavedTable, MayHaveRowsThatAreNoGradients) {
            "name,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\nTotal,4096512,1500.5\n",
            "name,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\nTotal,4096512,\n",
            "name,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\n\nMeasured on Monday\nby us\n",
+           "\"Our step\nname,numel,gap_us\n\"head\",4096000,0.5\nbody,512,1500\n",
            "```csv\nname,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\n```\n",
            "# NAME,Numel,Gap (us)\nhead,4096000,0.5\nbody,512,1500\n",
        })
@@ -66,26 +67,29 @@ TEST(SavedTable, MayWriteNumbersInOtherWays) {
            "name,numel,gap_us\nhead,4.096e6,0.500\nbody,512.00,1500.000\n",
            "name,numel,gap_us\nhead,\"4,096,000\",0.5\nbody,512,\"1,500\"\n",
            "name;numel;gap_us\nhead;4.096.000;0,5\nbody;512;1.500\n",
+           "name;numel;gap_us\nhead;4\u00a0096\u00a0000;0,5\nbody;512;1\u2019500\n",
            "name;numel;gap_us\nhead;4 096 000;0,5\nbody;512;1'500,0\n",
        })
     EXPECT_EQ(rows_of(text), kStep) << text;
   EXPECT_EQ(rows_of("name,numel,gap_us\na,1,1.500\n"), (Rows{{"a", 1, 1500}}));
 }
 
-TEST(SavedTable, MayBeUtf16) {
+TEST(SavedTable, MustBeUtf8) {
   std::string little, big;
   for (const char c : std::string("name\tnumel\tgap_us\r\nhead\t4096000\t0.5\r\nbody\t512\t1500")) {
     little += {c, '\0'};
     big += {'\0', c};
   }
   for (const std::string& text : {"\xff\xfe" + little, "\xfe\xff" + big, little, big})
-    EXPECT_EQ(rows_of(text), kStep);
-  expect_refusal("\xff\xfe" + little + "1", "is damaged");
+    expect_refusal(text, "line 1: is not UTF-8 text. Change an encoding such as UTF-16");
+  expect_refusal("name,numel,gap_us\ncaf\xe9,1,0\n", "line 2: is not UTF-8 text");
+  EXPECT_EQ(rows_of("\ufeff\"name\",numel,gap_us\ncaf\u00e9,1,0\n"), (Rows{{"caf\u00e9", 1, 0}}));
 }
 
 TEST(SavedTable, KeepsSeparatorsQuotesAndLineEndsInsideQuotes) {
   const std::string text = "name,numel,gap_us\n\"a,\"\"b\"\"\nc\",1,0\n";
-  EXPECT_EQ(rows_of(text), (Rows{{"a,\"b\"\nc", 1, 0}}));
+  EXPECT_EQ(rows_of(text), (Rows{{"a,\"b\" c", 1, 0}}));
+  EXPECT_EQ(rows_of("name,numel,gap_us\na\",1,0\nb\",2,0"), (Rows{{"a\"", 1, 0}, {"b\"", 2, 0}}));
   expect_refusal(text + "d,x,0\n", "line 4: 'x'");
 }
 

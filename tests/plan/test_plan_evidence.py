@@ -243,6 +243,23 @@ def test_evidence_is_read_as_spreadsheets_save_it(plan, separator, mark):
     assert found["ranking"] == plan(USUAL, "--optimizer", "adamw")["ranking"]
 
 
+def test_a_row_does_not_lose_its_baseline_to_a_spelling(plan, output):
+    def rows(task, optimizer="adamw"):
+        dense = f"{task},{optimizer},compressor,none,4,3,1000,2,2,500\n"
+        return dense + "our text,adamw,compressor,fp16,4,3,1000,2,2,550\n"
+
+    header = "task," + HEADER
+    found = plan(rows("our\u00a0text"), "--optimizer", "adamw", "-c", "fp16", header=header)
+    assert entry(found, "fp16")["relative_steps"] == 1.1
+    for text, cause in {
+        rows("**our text**"): "line 3: the task 'our text' has no row with the spec none",
+        rows("our text", "\uff41damw"): "line 2: names no optimizer",
+        "": "has no rows below its header",
+    }.items():
+        done = output(text, header=header, check=False)
+        assert done.returncode == 1 and cause in done.stdout
+
+
 def test_a_mark_that_may_group_thousands_is_refused(output):
     header = (HEADER + DENSE).replace(",", ";")
     done = output("sgd;compressor;fp16;4;1;10;2,100;2;5\n", header=header, check=False)

@@ -6,6 +6,7 @@
 
 #include <filesystem>
 #include <fstream>
+#include <sstream>
 #include <nlohmann/json.hpp>
 #include <optional>
 #include <string>
@@ -216,6 +217,27 @@ TEST_F(TimelineFile, SaysWhatIsMissing) {
   EXPECT_THAT(complaint_of(), HasSubstr("holds no whole step"));
   events_ = "text";
   EXPECT_THAT(complaint_of(), HasSubstr("is no timeline of TERSUM_TRACE"));
+}
+
+TEST(OtherJson, IsRefusedBrieflyBeforeItFillsTheMemory) {
+  std::string wide = R"({"traceEvents":[{"a":[)";
+  for (int i = 0; i < 20'000; ++i) wide += "1,";
+  const std::pair<std::string, const char*> rows[] = {
+      {"[1]", "it is a list"},
+      {R"({"results":[1]})", "it has no traceEvents"},
+      {R"({"a":)" + std::string(20'000, '['), "nested too deeply"},
+      {wide, "too many fields"},
+      {R"({"a":")" + std::string(100'000, 'x'), "missing closing quote"}};
+  for (const auto& [text, cause] : rows) {
+    std::stringbuf bytes(text);
+    try {
+      parse_timeline(bytes, "t.json");
+      ADD_FAILURE() << "no error with " << cause;
+    } catch (const Error& error) {
+      EXPECT_THAT(error.status().message(), HasSubstr(cause));
+      EXPECT_LT(error.status().message().size(), 300u);
+    }
+  }
 }
 
 }  // namespace

@@ -4,8 +4,8 @@
 #include <filesystem>
 
 #include "src/sync/plan.hpp"
+#include "src/tools/input/text_file.hpp"
 #include "src/tools/plan/sync_forecast.hpp"
-#include "src/tools/plan/text_file.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::tools {

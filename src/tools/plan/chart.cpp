@@ -1,9 +1,9 @@
 #include "src/tools/plan/chart.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
-#include <array>
 #include <cmath>
-#include <cstdio>
 #include <optional>
 #include <sstream>
 #include <vector>
@@ -87,10 +87,8 @@ Plot plot_for(const std::vector<Bar>& bars) {
 void draw_axis(Picture& picture, const Plot& plot) {
   for (int tick = 0; tick <= plot.steps; ++tick) {
     const double ms = tick * plot.step_ms;
-    std::array<char, 32> label{};
-    (void)std::snprintf(label.data(), label.size(), "%.10g", ms);
     picture.segment(plot.x(ms), kTop, plot.x(ms), plot.bottom, kGrid);
-    picture.text(plot.x(ms), plot.bottom + 15, label.data(), 11, "middle");
+    picture.text(plot.x(ms), plot.bottom + 15, fmt::format("{:.10g}", ms), 11, "middle");
   }
 }
 

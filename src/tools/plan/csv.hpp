@@ -11,7 +11,8 @@ namespace tersum::tools {
 struct CsvRow {
   /// Where the row begins, counted from 1.
   int line = 0;
-  /// Without quotes and outer blanks, and without the empty cells at the row's end.
+  /// Without quotes and outer blanks, and without the empty cells at the row's end. Inner blanks
+  /// of any kind are plain spaces.
   std::vector<std::string> cells;
   /// An empty row comes before this one.
   bool follows_gap = false;
@@ -19,18 +20,19 @@ struct CsvRow {
   bool has_open_quote = false;
 };
 
-/// Reads the rows that are not empty. Quotes are those of RFC 4180; lines end with "\n".
+/// Reads the rows that are not empty. Quotes are those of RFC 4180; every line ends with "\n".
 class CsvReader {
  public:
-  CsvReader(std::string_view text, char separator) : rest_(text), separator_(separator) {}
+  CsvReader(std::string_view text, char separator);
 
   std::optional<CsvRow> next();
 
  private:
-  std::string take_cell(CsvRow& row);
+  /// Adds a cell to the row. Returns false if it is the last.
+  bool take_cell(CsvRow& row);
 
   std::string_view rest_;
-  char separator_;
+  std::string ends_;  ///< of a cell
   int line_ = 1;
 };
 

@@ -1,7 +1,6 @@
 #include "src/tools/plan/evidence.hpp"
 
 #include <algorithm>
-#include <cctype>
 #include <cmath>
 #include <limits>
 #include <utility>
@@ -16,10 +15,7 @@
 namespace tersum::tools {
 namespace {
 
-std::string in_lower_case(std::string text) {
-  for (char& c : text) c = static_cast<char>(std::tolower(static_cast<unsigned char>(c)));
-  return text;
-}
+using compressors::lower_case;
 
 /// Without a module's path, in lower case, and "adamw" for the names of Adam in the frameworks.
 std::string usual_name(const std::string& optimizer) {
@@ -28,7 +24,7 @@ std::string usual_name(const std::string& optimizer) {
       {"fusedadam", "adamw"}, {"fused_adam", "adamw"},  {"sgdm", "sgd"},
       {"momentum", "sgd"},    {"nesterov", "sgd"},      {"muonwithauxadam", "muon"},
       {"muon+adamw", "muon"}, {"muonadamw", "muon"}};
-  std::string name = in_lower_case(optimizer.substr(optimizer.rfind('.') + 1));
+  std::string name = lower_case(optimizer.substr(optimizer.rfind('.') + 1));
   for (const auto& [alias, usual] : kAliases)
     if (name == alias) return std::string(usual);
   return name;
@@ -67,6 +63,8 @@ class NamedCells {
   /// Empty if the row or the table has no such cell.
   std::string text(const std::string& column) const { return cell_of(table_, row_, column); }
 
+  int line() const { return row_.line; }
+
   double number(const std::string& column, bool may_be_zero = false) const {
     const std::string cell = text(column);
     const std::optional<double> value = read_number(cell, decimal_mark_.value_or('.'));
@@ -99,7 +97,7 @@ double loses_percent_of(const NamedCells& cells) {
   const bool is_accuracy = !cells.text("dense_accuracy").empty();
   const std::string column = is_accuracy ? "accuracy" : "loss";
   const double dense = cells.number("dense_" + column);
-  const std::string result = in_lower_case(cells.text(column));
+  const std::string result = lower_case(cells.text(column));
   if (result.empty() || result == "nan" || result == "inf")
     return std::numeric_limits<double>::infinity();
   const double percent = 100 * (cells.number(column, true) / dense - 1);
@@ -110,7 +108,7 @@ double loses_percent_of(const NamedCells& cells) {
 std::optional<Training> training_of(const NamedCells& cells, const std::string& task) {
   Training training;
   training.spec = cells.text("spec");
-  const std::string kind = in_lower_case(cells.text("kind"));
+  const std::string kind = lower_case(cells.text("kind"));
   if (kind != "compressor" && kind != "sync" && kind != "optimizer")
     refuse_evidence("kind is " + compressors::quoted(kind) +
                     "; write compressor, sync or optimizer");
@@ -119,7 +117,11 @@ std::optional<Training> training_of(const NamedCells& cells, const std::string& 
   if (kind == "sync" && !is_dense) training.kind = MethodKind::Sync;
   training.identity = identity_of(training.kind, training.spec);
   training.optimizer = usual_name(cells.text("optimizer"));
-  if (training.optimizer.empty()) refuse_evidence("names no optimizer");
+  const auto is_ascii = [](char c) { return c >= ' ' && c <= '~'; };
+  if (training.optimizer.empty() || !std::ranges::all_of(training.optimizer, is_ascii))
+    refuse_evidence("names no optimizer: " + compressors::quoted(cells.text("optimizer")) +
+                    "; write a name in ASCII letters, such as adamw");
+  training.line = cells.line();
   training.task = cells.text("task").empty() ? task : cells.text("task");
   training.ranks = cells.count("ranks");
   training.seeds = cells.count("seeds");
@@ -131,21 +133,29 @@ std::optional<Training> training_of(const NamedCells& cells, const std::string& 
 }
 
 /// The dense training of the same task and length: with as many ranks and seeds, if there is one.
-std::optional<double> dense_steps_for(const Training& training,
-                                      const std::vector<Training>& dense) {
-  std::optional<double> steps;
+/// If only the task differs, one of them is probably misspelt, and the row would count for nothing.
+std::optional<double> dense_steps_for(const Training& training, const std::vector<Training>& dense,
+                                      const std::string& path) {
+  const Training *same = nullptr, *of_other_task = nullptr;
   int best = -1;
   for (const Training& other : dense) {
-    if (other.optimizer != training.optimizer || other.task != training.task ||
-        other.steps != training.steps)
+    if (other.optimizer != training.optimizer || other.steps != training.steps) continue;
+    if (other.task != training.task) {
+      of_other_task = &other;
       continue;
+    }
     const int likeness =
         (other.ranks == training.ranks ? 2 : 0) + (other.seeds == training.seeds ? 1 : 0);
     if (likeness <= best) continue;
     best = likeness;
-    steps = other.steps_to_dense;
+    same = &other;
   }
-  return steps;
+  if (same != nullptr) return same->steps_to_dense;
+  if (of_other_task == nullptr) return std::nullopt;
+  refuse_evidence(path + ", line " + std::to_string(training.line) + ": the task " +
+                  compressors::quoted(training.task) + " has no row with the spec none, and line " +
+                  std::to_string(of_other_task->line) + " has the task " +
+                  compressors::quoted(of_other_task->task) + "; spell both alike, or add that row");
 }
 
 Table evidence_table(std::string bytes, const std::string& path) {
@@ -160,6 +170,7 @@ Table evidence_table(std::string bytes, const std::string& path) {
         has_loss ? "dense_loss" : "dense_accuracy", "steps_to_dense_loss"}) {
     (void)table.column(column);  // It throws unless there is just one.
   }
+  if (table.rows().empty()) table.refuse("has no rows below its header");
   return table;
 }
 
@@ -185,7 +196,8 @@ std::vector<Training> parse_evidence(std::string bytes, const std::string& path,
       left_out->push_back(message);
     }
   }
-  for (Training& training : trainings) training.dense_steps = dense_steps_for(training, dense);
+  for (Training& training : trainings)
+    training.dense_steps = dense_steps_for(training, dense, path);
   return trainings;
 }
 

@@ -24,6 +24,7 @@ struct Training {
   /// What was trained: "a tiny transformer".
   std::string task;
   int ranks = 0, seeds = 0, steps = 0;
+  int line = 0;  ///< of the file
   /// How much higher its loss, or how much lower its accuracy, is than that of dense training.
   /// Infinite if it has diverged.
   double loses_percent = 0;

@@ -1,8 +1,9 @@
 #include "src/tools/plan/ranking.hpp"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <cmath>
-#include <cstdio>
 #include <tuple>
 #include <utility>
 
@@ -48,10 +49,8 @@ std::string outcome_of(const Finding& finding, const std::string& optimizer) {
   const Training& training = decisive(finding);
   const std::string with = " " + with_optimizer(training.optimizer);
   if (std::isinf(training.loses_percent)) return "diverges" + with;
-  char percent[32];
-  std::snprintf(percent, sizeof percent, "%.1f", std::abs(training.loses_percent));
-  return std::string("ends ") + percent + (training.loses_percent < 0 ? " % better" : " % worse") +
-         " than dense" + with +
+  return fmt::format("ends {:.1f} % {} than dense{}", std::abs(training.loses_percent),
+                     training.loses_percent < 0 ? "better" : "worse", with) +
          (finding.verdict == Verdict::FallsShort ? " and misses its target" : "");
 }
 

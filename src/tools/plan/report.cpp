@@ -1,8 +1,9 @@
 #include "src/tools/plan/report.hpp"
 
 #include <algorithm>
-#include <cstdio>
 #include <nlohmann/json.hpp>
+
+#include "src/tools/print.hpp"
 
 namespace tersum::tools {
 namespace {
@@ -60,22 +61,21 @@ ordered_json or_null(const std::string& text) {
 }
 
 void print_ranking(const Ranking& ranking) {
-  int width = 16;
-  for (const Candidate& one : ranking.candidates)
-    width = std::max(width, static_cast<int>(one.spec.size()) + 2);
-  std::printf("#\n# Steps and time until a training %s is as good as the dense one:\n",
-              with_optimizer(ranking.optimizer).c_str());
-  std::printf("# %-*s%-12s%10s%7s%7s  evidence\n", width, "method", "kind", "ms a step", "steps",
-              "time");
+  std::size_t width = 16;
+  for (const Candidate& one : ranking.candidates) width = std::max(width, one.spec.size() + 2);
+  print("#\n# Steps and time until a training {} is as good as the dense one:\n",
+        with_optimizer(ranking.optimizer));
+  print("# {:{}}{:12}{:>10}{:>7}{:>7}  evidence\n", "method", width, "kind", "ms a step", "steps",
+        "time");
   for (const Candidate& one : ranking.candidates) {
-    std::printf("# %-*s%-12s%10.1f", width, one.spec.c_str(),
-                one.kind == MethodKind::Sync ? "sync" : "compressor", one.step_ms);
+    print("# {:{}}{:12}{:10.1f}", one.spec, width,
+          one.kind == MethodKind::Sync ? "sync" : "compressor", one.step_ms);
     if (one.relative_time)
-      std::printf("%7.2f%7.3f", *one.finding.relative_steps, *one.relative_time);
+      print("{:7.2f}{:7.3f}", *one.finding.relative_steps, *one.relative_time);
     else
-      std::printf("%7s%7s", "-", "-");
+      print("{:>7}{:>7}", "-", "-");
     const std::string evidence = describe_evidence(one.finding, ranking.optimizer);
-    std::printf("%s%s\n", evidence.empty() ? "" : "  ", evidence.c_str());
+    print("{}{}\n", evidence.empty() ? "" : "  ", evidence);
   }
 }
 
@@ -112,18 +112,17 @@ ordered_json json_of(const Ranking& ranking) {
 
 void print_text(const Report& report) {
   const std::vector<Row> rows = rows_of(report);
-  std::printf("# %s: %zu gradients, %.1f MB; a step computes for %.1f ms\n# %s\n",
-              report.trace.c_str(), report.layers.size(), megabytes(report), compute_ms(report),
-              report.network.c_str());
-  std::printf("%-18s", "# ms a step");
-  std::vector<int> widths;
+  print("# {}: {} gradients, {:.1f} MB; a step computes for {:.1f} ms\n# {}\n", report.trace,
+        report.layers.size(), megabytes(report), compute_ms(report), report.network);
+  print("{:18}", "# ms a step");
+  std::vector<std::size_t> widths;
   for (const Forecast& forecast : report.forecasts) {
-    widths.push_back(std::max(10, static_cast<int>(forecast.cost.compressor.size()) + 2));
-    std::printf("%*s", widths.back(), forecast.cost.compressor.c_str());
+    widths.push_back(std::max<std::size_t>(10, forecast.cost.compressor.size() + 2));
+    print("{:>{}}", forecast.cost.compressor, widths.back());
   }
   const auto print_row = [&](const std::string& name, const auto& value_of) {
-    std::printf("\n%-18s", name.c_str());
-    for (std::size_t i = 0; i < widths.size(); ++i) std::printf("%*.1f", widths[i], value_of(i));
+    print("\n{:18}", name);
+    for (std::size_t i = 0; i < widths.size(); ++i) print("{:{}.1f}", value_of(i), widths[i]);
   };
   for (const Row& row : rows)
     print_row(row.name, [&](std::size_t i) { return in_milliseconds(row.steps[i].iteration); });
@@ -137,9 +136,9 @@ void print_text(const Report& report) {
     print_row("# ... by layer",
               [&](std::size_t i) { return report.forecasts[i].replayed_by_layer_ms; });
   }
-  std::printf("\n");
+  print("\n");
   print_ranking(report.ranking);
-  std::printf("%s\n", report.ranking.advice.text.c_str());
+  print("{}\n", report.ranking.advice.text);
 }
 
 void print_json(const Report& report) {
@@ -184,7 +183,7 @@ void print_json(const Report& report) {
                                    {"settings", advice.settings},
                                    {"step_ms", advice.step_ms},
                                    {"dense_ms", advice.dense_ms}}}};
-  std::printf("%s\n", document.dump(2, ' ', false, ordered_json::error_handler_t::replace).c_str());
+  print("{}\n", document.dump(2, ' ', false, ordered_json::error_handler_t::replace));
 }
 
 }  // namespace tersum::tools

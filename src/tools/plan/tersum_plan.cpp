@@ -1,4 +1,6 @@
 // tersum-plan: what compression and schedules would do for a training step, before anybody trains.
+#include <fmt/format.h>
+
 #include <CLI/CLI.hpp>
 #include <algorithm>
 #include <cmath>
@@ -105,17 +107,13 @@ int parse(int count, char** arguments, Options& options) {
 }
 
 std::string describe(const Network& network) {
-  char text[100];
-  std::snprintf(text, sizeof text, "%d ranks, %g Gbit/s%s", network.ranks, network.gbit,
-                network.on_gpus ? ", gradients on GPUs" : "");
-  return text;
+  return fmt::format("{} ranks, {:g} Gbit/s{}", network.ranks, network.gbit,
+                     network.on_gpus ? ", gradients on GPUs" : "");
 }
 
 std::string describe(int ranks, const scheduler::LinkCost& dense) {
-  char text[100];
-  std::snprintf(text, sizeof text, "%d ranks, measured: %.3g ms and %.3g ns a byte", ranks,
-                in_milliseconds(dense.alpha), dense.beta_ns_per_byte);
-  return text;
+  return fmt::format("{} ranks, measured: {:.3g} ms and {:.3g} ns a byte", ranks,
+                     in_milliseconds(dense.alpha), dense.beta_ns_per_byte);
 }
 
 /// The candidates' compressors, and then those that only plans for sync() have.

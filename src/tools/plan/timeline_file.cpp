@@ -1,10 +1,12 @@
 // From what TERSUM_TRACE has recorded to a training step.
 #include <algorithm>
 #include <cmath>
+#include <istream>
 #include <map>
 #include <nlohmann/json.hpp>
 #include <set>
 
+#include "src/tools/input/text_file.hpp"
 #include "src/tools/plan/trace_file.hpp"
 #include "tersum/error.hpp"
 
@@ -12,6 +14,8 @@ namespace tersum::tools {
 namespace {
 
 using nlohmann::json;
+
+constexpr int kMostEventTokens = 10'000;
 
 struct Event {
   double begin_us = 0, end_us = 0;
@@ -78,34 +82,54 @@ struct ComputedStep {
   double own_us = 0;
 };
 
-/// Returns the events by rank.
-std::map<int, Timeline> events_of(const std::string& bytes, const std::string& path) {
+void add_event(const json& event, const std::string& path, std::map<int, Timeline>& timelines) {
+  if (event.at("ph") != "X") return;
+  const json& arguments = event.at("args");
+  const double rank = event.at("pid"), begin = event.at("ts"), duration = event.at("dur");
+  const Event read{begin, begin + duration, arguments.value("key", ""),
+                   arguments.value("bytes", 0.0)};
+  if (std::max(std::abs(begin), std::abs(duration)) * 1e3 > kLongestStepNs || read.bytes < 0 ||
+      read.bytes > 1e15 || std::abs(rank) > 1e9)
+    throw Error(Code::InvalidArgument, path + " has an event with an impossible time or size");
+  Timeline& timeline = timelines[static_cast<int>(rank)];
+  if (event.at("cat") == "slice" &&
+      (event.at("name") == "Granted" || event.at("name") == "waiting for a grant")) {
+    timeline.granted.push_back(read);
+    timeline.granted.back().key += " #" + json(arguments.value("slice", 0.0)).dump();
+  }
+  if (event.at("cat") == "gradient") timeline.made.push_back(read);
+  if (event.at("cat") == "slice") timeline.slices.push_back({read.begin_us, read.end_us, {}});
+  if (event.at("cat") == "collective") timeline.collectives.push_back(read);
+  if (event.at("cat") == "program" && event.at("name") == "wait")
+    timeline.waits.push_back(read);
+}
+
+/// Returns the events by rank. It keeps the JSON of one event at a time, because that of a whole
+/// file would take many times the file's size.
+std::map<int, Timeline> events_of(std::streambuf& bytes, const std::string& path) {
+  using Token = json::parse_event_t;
+  const auto refuse = [&](const std::string& why) {
+    throw Error(Code::InvalidArgument, path + " is no timeline of TERSUM_TRACE: " + excerpt(why));
+  };
   std::map<int, Timeline> timelines;
+  bool is_in_events = false;
+  int tokens = 0;  // of this event
+  const auto keeps = [&](int depth, Token token, const json& value) {
+    if (depth == 0 && token == Token::array_start) refuse("it is a list");
+    if (depth > kMostEventTokens) refuse("it is nested too deeply");
+    if (depth == 1 && token == Token::key) return is_in_events = value == "traceEvents";
+    if (!is_in_events || depth < 2) return true;
+    if (++tokens > kMostEventTokens) refuse("an event has too many fields");
+    if (depth > 2 || token == Token::object_start) return true;
+    add_event(value, path, timelines);
+    tokens = 0;
+    return false;
+  };
   try {
-    const json document = json::parse(bytes);
-    for (const json& event : document.at("traceEvents")) {
-      if (event.at("ph") != "X") continue;
-      const json& arguments = event.at("args");
-      const double rank = event.at("pid"), begin = event.at("ts"), duration = event.at("dur");
-      const Event read{begin, begin + duration, arguments.value("key", ""),
-                       arguments.value("bytes", 0.0)};
-      if (std::max(std::abs(begin), std::abs(duration)) * 1e3 > kLongestStepNs || read.bytes < 0 ||
-          read.bytes > 1e15 || std::abs(rank) > 1e9)
-        throw Error(Code::InvalidArgument, path + " has an event with an impossible time or size");
-      Timeline& timeline = timelines[static_cast<int>(rank)];
-      if (event.at("cat") == "slice" &&
-          (event.at("name") == "Granted" || event.at("name") == "waiting for a grant")) {
-        timeline.granted.push_back(read);
-        timeline.granted.back().key += " #" + json(arguments.value("slice", 0.0)).dump();
-      }
-      if (event.at("cat") == "gradient") timeline.made.push_back(read);
-      if (event.at("cat") == "slice") timeline.slices.push_back({read.begin_us, read.end_us, {}});
-      if (event.at("cat") == "collective") timeline.collectives.push_back(read);
-      if (event.at("cat") == "program" && event.at("name") == "wait")
-        timeline.waits.push_back(read);
-    }
+    std::istream stream(&bytes);
+    if (!json::parse(stream, keeps)["traceEvents"].is_array()) refuse("it has no traceEvents");
   } catch (const json::exception& error) {
-    throw Error(Code::InvalidArgument, path + " is no timeline of TERSUM_TRACE: " + error.what());
+    refuse(error.what());
   }
   for (auto& [rank, timeline] : timelines) {
     // Early releases recorded slices only. Each stands for a gradient that is made when it begins.
@@ -188,7 +212,7 @@ std::chrono::nanoseconds from_us(double us) {
 
 }  // namespace
 
-std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path,
+std::vector<TracedGradient> parse_timeline(std::streambuf& bytes, const std::string& path,
                                            SlowestRank* slowest) {
   std::map<int, std::vector<ComputedStep>> by_rank;
   std::vector<std::pair<double, int>> own_us;  // the median of each rank

@@ -4,8 +4,8 @@
 #include <filesystem>
 #include <set>
 
+#include "src/tools/input/text_file.hpp"
 #include "src/tools/plan/table.hpp"
-#include "src/tools/plan/text_file.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum::tools {
@@ -133,7 +133,8 @@ std::vector<TracedGradient> parse_table(std::string bytes, const std::string& pa
 }
 
 std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* slowest) {
-  return parse_timeline(read_file(path, kMostTimelineMiB, "record fewer steps"), path, slowest);
+  LimitedFile file(path, kMostTimelineMiB, "record fewer steps");
+  return parse_timeline(file, path, slowest);
 }
 
 std::vector<TracedGradient> read_trace(const std::string& path,

@@ -3,6 +3,7 @@
 
 #include <chrono>
 #include <optional>
+#include <streambuf>
 #include <string>
 #include <vector>
 
@@ -46,7 +47,7 @@ std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* 
 /// Both readers, for the bytes of the file `path`.
 std::vector<TracedGradient> parse_table(std::string bytes, const std::string& path,
                                         bool may_count_operations);
-std::vector<TracedGradient> parse_timeline(const std::string& bytes, const std::string& path,
+std::vector<TracedGradient> parse_timeline(std::streambuf& bytes, const std::string& path,
                                            SlowestRank* slowest = nullptr);
 
 }  // namespace tersum::tools

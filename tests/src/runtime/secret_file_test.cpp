@@ -61,9 +61,10 @@ TEST_F(SecretFile, IsReadWithoutTheBlanksAroundIt) {
   EXPECT_EQ(outcome_of(" two words\r\n", 0600), "two words");
 }
 
-TEST_F(SecretFile, IsRefusedIfItIsEmptyOrOpenToOthers) {
+TEST_F(SecretFile, IsRefusedIfItIsEmptyHugeOrOpenToOthers) {
   using ::testing::HasSubstr;
   EXPECT_THAT(outcome_of("\n", 0600), HasSubstr(path_ + ", is empty: delete it"));
+  EXPECT_THAT(outcome_of(std::string(4097, 'a'), 0600), HasSubstr("the limit of 4 KiB"));
   for (const int mode : {0640, 0604, 0620})
     EXPECT_THAT(outcome_of("known", mode), HasSubstr(path_ + ", is open to other users"));
 }

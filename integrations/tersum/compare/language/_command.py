@@ -84,6 +84,8 @@ def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) 
             parser.error(f"--data is for small and large; {options.model} reads its own data")
     if options.data and not options.data.is_file():
         parser.error(f"--data {options.data}: there is no such file")
+    if options.data and options.data.stat().st_size > 4 << 30:  # Every rank holds all of it.
+        parser.error(f"--data {options.data} is larger than the limit of 4 GiB: give a part of it")
 
 
 def _fingerprint(path: Path) -> str:

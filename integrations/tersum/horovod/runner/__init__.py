@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tempfile
 import warnings
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Callable
 
@@ -36,25 +35,18 @@ def run(
     ranks' Python, and `np` an older name of `num_proc`. The job is never elastic. Raises
     subprocess.CalledProcessError if it fails.
     """
-    if getattr(func, "__module__", "") == "__main__" and not find_spec("cloudpickle"):
-        raise ImportError(
-            "horovod.run() needs cloudpickle to send a function of the main script: pip install "
-            "cloudpickle, or move the function into a module"
-        )
     ranks = np or num_proc
     options = {name: others.pop(name, None) for name in _USED}
     ignored = [name for name, value in others.items() if value and name not in _NEEDLESS]
     if ignored:
         warnings.warn(f"run() has no use for {', '.join(ignored)}", stacklevel=2)
-    names = {host.split(":")[0] for host in (hosts or "localhost").split(",")}
-    if not names <= {"localhost", "127.0.0.1"}:
-        options["hosts"] = hosts
-    is_local = not options.get("hosts") and not options["hostfile"]
-    command, variables, _ = _options.translate({**options, "num_proc": ranks})
+    options.update(hosts=hosts or None, num_proc=ranks)
+    command, variables, _ = _options.translate(options)
     package = str(Path(__file__).absolute().parents[3])
     path = [variables.get("PYTHONPATH"), *sys.path, package]
     variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
-    parent = None if is_local else os.getcwd()
+    may_be_remote = hosts or options["hostfile"]
+    parent = os.getcwd() if may_be_remote and os.access(".", os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix=".horovod-run-", dir=parent) as folder:
         Path(folder, "call").write_bytes(_serialize((func, args, kwargs or {})))
         code = f"from {__name__} import _run_rank; _run_rank({folder!r})"
@@ -65,11 +57,9 @@ def run(
 
 
 def _serialize(value: Any) -> bytes:
-    """Pickles with cloudpickle if it is installed, which also knows the main script's functions."""
-    try:
-        import cloudpickle  # type: ignore[import-untyped, import-not-found, unused-ignore]
-    except ImportError:
-        return pickle.dumps(value)
+    """Pickles with cloudpickle, which also knows the main script's functions."""
+    import cloudpickle  # type: ignore[import-untyped, import-not-found, unused-ignore]
+
     return bytes(cloudpickle.dumps(value))
 
 
@@ -78,7 +68,7 @@ def _run_rank(folder: str) -> None:
     if not os.path.isdir(folder):
         sys.exit(
             f"horovod.run(): this host does not see {folder}. Start the program in a directory "
-            "that all hosts share, or use horovodrun"
+            "that all hosts share and you may write to, or use horovodrun"
         )
     func, args, kwargs = pickle.loads(Path(folder, "call").read_bytes())
     result = _serialize(func(*args, **kwargs))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import os
+import reprlib
 import shlex
 import sys
 from typing import Any
@@ -23,20 +24,11 @@ _OTHER_VALUES = """cycle-time-ms cache-capacity autotune-log-file autotune-warmu
 _OTHER_SWITCHES = "gloo mpi jsrun disable-cache log-with-timestamp log-without-timestamp".split()
 _OTHER_PAIRS = """hierarchical-allreduce hierarchical-allgather torus-allreduce autotune
     timeline-mark-cycles mpi-threads-disable log-hide-timestamp""".split()
-# The sections of --config-file, and what the names of their options begin with.
-_SECTIONS = {
-    "params": "",
-    "autotune": "autotune-",
-    "timeline": "timeline-",
-    "stall_check": "stall-check-",
-    "library_options": "",
-    "logging": "log-",
-}
 
 
 def _count(text: str) -> int:
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"'{text}' must be a whole number of 0 or more")
+        raise argparse.ArgumentTypeError(f"{reprlib.repr(text)} must be a whole number of 0 or more")
     return int(text)
 
 
@@ -85,32 +77,6 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _flags_in(path: str) -> list[str]:
-    """Returns the settings of a --config-file as flags. Raises ValueError if it is unreadable."""
-    try:
-        import yaml  # type: ignore[import-untyped, unused-ignore]
-    except ImportError:
-        raise ValueError("--config-file needs PyYAML: pip install pyyaml") from None
-    try:
-        with open(path, "rb") as file:
-            sections = yaml.safe_load(file) or {}
-    except (OSError, yaml.YAMLError) as error:
-        raise ValueError(f"cannot read --config-file {path}: {error}") from None
-    if not isinstance(sections, dict):
-        raise ValueError(f"{path} must have sections such as 'params:'")
-    flags = [f"--{str(sections.pop('controller')).lower()}"] if "controller" in sections else []
-    for section, settings in sections.items():
-        if section not in _SECTIONS or not isinstance(settings or {}, dict):
-            raise ValueError(f"{path}: '{section}' is none of the sections {', '.join(_SECTIONS)}")
-        for key, value in (settings or {}).items():
-            name = f"{_SECTIONS[section]}{key}".replace("_", "-").removesuffix("-enabled")
-            if value is False:
-                flags += [f"--no-{name}"] if name == "stall-check" else []
-            elif value is not None:
-                flags.append(f"--{name}" if value is True else f"--{name}={value}")
-    return flags
-
-
 def _build_report() -> str:
     """Returns what is available, in the layout that scripts expect of `horovodrun -cb`."""
     modules = {"TensorFlow": "tensorflow", "PyTorch": "torch", "MXNet": "mxnet"}
@@ -144,7 +110,9 @@ def _split(parser: argparse.ArgumentParser, words: list[str]) -> tuple[list[str]
 def _launch(parser: argparse.ArgumentParser) -> None:
     flags, program = _split(parser, sys.argv[1:])
     if path := parser.parse_args(flags).config_file:
-        flags = _flags_in(path) + flags
+        from ._config_file import flags_in  # Only this option needs to load PyYAML.
+
+        flags = flags_in(path, vars(parser.parse_args([]))) + flags
     options: dict[str, Any] = vars(parser.parse_args(flags))
     del options["config_file"], options["program"]
     if options.pop("check_build"):
