@@ -110,4 +110,27 @@ void receive_changes(tersum::Stream stream, float* result, std::size_t count,
   });
 }
 
+void scale_arrays(tersum::Stream stream, const Arrays& arrays, std::size_t count, float factor,
+                  bool is_small) {
+  if (!is_small) {
+    for_each(stream, count, [=] TERSUM_PASS(std::size_t i) {
+      arrays.residual_next[i] = finite_or_zero(factor * arrays.residual[i]);
+      if (arrays.velocity != nullptr)
+        arrays.velocity_next[i] = finite_or_zero(factor * arrays.velocity[i]);
+    });
+    return;
+  }
+  constexpr std::size_t kCount = SmallBlock::kCount;
+  const auto* const blocks = reinterpret_cast<const SmallBlock*>(arrays.residual);
+  auto* const next = reinterpret_cast<SmallBlock*>(arrays.residual_next);
+  const Draws draws({}, Purpose::Residual);
+  for_each(stream, groups_of(count, kCount), [=] TERSUM_PASS(std::size_t b) {
+    const std::size_t size = size_of_group(b, count, kCount);
+    float values[kCount] = {};
+    for (std::size_t j = 0; j < kCount; ++j)
+      if (j < size) values[j] = finite_or_zero(factor * blocks[b].at(j));
+    next[b] = SmallBlock::of(values, size, draws, b * kCount);
+  });
+}
+
 }  // namespace tersum::gpu::twins

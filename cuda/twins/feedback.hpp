@@ -33,4 +33,9 @@ void carry_rest(const Carry& carry);
 /// For "+ef21": the sum of the ranks' changes, in `result` [count], becomes that of their estimates.
 void receive_changes(tersum::Stream stream, float* result, std::size_t count, const Arrays& arrays);
 
+/// The next arrays become `factor` times the present ones, [count], or 0 where that is not finite.
+/// `is_small`: there is one, of SmallBlock.
+void scale_arrays(tersum::Stream stream, const Arrays& arrays, std::size_t count, float factor,
+                  bool is_small);
+
 }  // namespace tersum::gpu::twins

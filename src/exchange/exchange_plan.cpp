@@ -168,16 +168,20 @@ std::uint64_t hash_of_runs(const ExchangePlan& plan, const std::vector<scheduler
   return runtime::mix(runs.hash, compressors::key_hash(description_of(plan, inputs, runs)));
 }
 
+std::vector<scheduler::PlanInput> inputs_if_moved(const ExchangePlan& plan, bool on_devices) {
+  std::vector<scheduler::PlanInput> inputs = plan.inputs;
+  for (std::size_t g = 0; g < inputs.size(); ++g)
+    inputs[g].group = group_of(plan.gradients[g], on_devices);
+  return inputs;
+}
+
 /// ExchangePlan::hash_without_hosts if all gradients were on GPUs, or all in host memory.
 std::uint64_t hash_if_moved(const ExchangePlan& plan, const ExchangeOptions& options,
                             const Config& config, bool on_devices, bool one_host) {
-  std::vector<scheduler::PlanInput> inputs = plan.inputs;
   std::uint64_t host_bytes = 0;
-  for (std::size_t g = 0; g < inputs.size(); ++g) {
-    inputs[g].group = group_of(plan.gradients[g], on_devices);
-    if (!on_devices) host_bytes += plan.gradients[g].bytes();
-  }
-  return hash_of_runs(plan, inputs,
+  for (const PlannedGradient& gradient : plan.gradients)
+    host_bytes += on_devices ? 0 : gradient.bytes();
+  return hash_of_runs(plan, inputs_if_moved(plan, on_devices),
                       cuts_of(options, sizes_for(plan, config, host_bytes, on_devices, one_host)));
 }
 
@@ -332,6 +336,10 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
   if (!hosts_keep_state) return;
   hash = runtime::mix(hash, hosts.digest());
   state_hash = runtime::mix(state_hash, hosts.digest());
+  // The slices say which rank of a host holds a residual, so the other side must have cut the same.
+  const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
+  hash_in_other_memory =
+      runtime::mix(hash_of_runs(*this, inputs_if_moved(*this, !on_devices), cuts), hosts.digest());
 }
 
 std::uint64_t ExchangePlan::hash_with_keys(const std::vector<std::string>& keys) const {
@@ -424,9 +432,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     if (plan_->residuals_by_host && plan_->hosts.is_nested() && plan_->may_go_by_host(gradient))
       release_zeros(place.state);
     const int rank = communicator.group->rank();
-    const bool stages_result = (gradient.owner.value_or(rank) == rank && !plan_->in_place) ||
-                               traits.aggregation == Aggregation::Rounds;
-    if (gradient.on_device() && stages_result)
+    if (gradient.on_device() && gradient.owner.value_or(rank) == rank && !plan_->in_place)
       place.result = device_->allocate(gradient.bytes());
     else if (!gradient.on_device() && !plan_->in_place)
       place.backup = backups_.emplace_back(gradient.bytes()).data();

@@ -94,7 +94,7 @@ struct ExchangePlan {
 
   /// True for a checkpoint of this plan, or of the same with its gradients in the other kind of memory.
   bool is_state_hash(std::uint64_t saved) const {
-    return saved == state_hash || (!hosts_keep_state && saved == hash_in_other_memory);
+    return saved == state_hash || saved == hash_in_other_memory;
   }
   /// What `state_hash` would be if the gradients had these keys.
   std::uint64_t hash_with_keys(const std::vector<std::string>& keys) const;
@@ -146,7 +146,7 @@ struct ExchangePlan {
   std::uint64_t hash = 0;
   std::uint64_t state_hash = 0;          ///< the same of `runs`; checkpoints hold it
   std::uint64_t hash_without_hosts = 0;  ///< what that is unless hosts keep state
-  /// What that is with the gradients on GPUs, or if they are there, in host memory. Only with state.
+  /// `state_hash` with the gradients on GPUs, or if they are there, in host memory. Only with state.
   std::optional<std::uint64_t> hash_in_other_memory;
 };
 

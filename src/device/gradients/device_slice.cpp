@@ -38,8 +38,16 @@ gpu::BufferLease DeviceSlice::acquire(std::size_t bytes) {
                          stream_);
 }
 
+std::uint32_t own_encoder(const Operation& op, const SliceJob& job) {
+  // Payloads that are added up name no sender, so there a host's holder keeps its own number.
+  const bool are_added = job.compressor->traits().aggregation == Aggregation::Linear &&
+                         job.owner == SliceJob::kAll && !job.parts.empty();
+  return are_added ? job.parts.front().context.rank : encoder_of(op, job, op.rank());
+}
+
 std::size_t values_bytes(const SliceJob& job) {
-  if (job.dtype == DType::Float32 && job.parts.size() == 1) return 0;
+  const bool may_keep_gradient = job.has_rounds() && job.owner != SliceJob::kAll;
+  if (job.dtype == DType::Float32 && job.parts.size() == 1 && !may_keep_gradient) return 0;
   return gpu::BufferPool::lease_bytes(job.count() * sizeof(float));
 }
 
@@ -68,7 +76,10 @@ static bool results_are_values(const SliceJob& job) {
 
 float* DeviceSlice::values() {
   if (values_ != nullptr) return values_;
-  if (results_are_values(job_)) return values_ = reinterpret_cast<float*>(job_.parts[0].result);
+  // A method with rounds writes its sums on all ranks, but only the owner's gradient may change.
+  const bool keeps_gradient = job_.has_rounds() && !job_.gives_result_to(op_.rank());
+  if (results_are_values(job_) && !keeps_gradient)
+    return values_ = reinterpret_cast<float*>(job_.parts[0].result);
   values_lease_ = acquire(count_ * sizeof(float));
   return values_ = values_lease_.as<float>();
 }
@@ -149,7 +160,7 @@ void DeviceSlice::average(const Piece& piece) {
 void DeviceSlice::encode(const Compressor& compressor, std::span<const Piece> pieces, bool reducing,
                          std::byte* out) {
   const gpu::DeviceCompressor& coder = device_.coder(compressor);
-  const auto me = encoder_of(op_, job_, op_.rank());
+  const auto me = own_encoder(op_, job_);
   for (const Piece& piece : pieces) {
     CompressorState* state = reducing ? piece.part->reducer_state : piece.part->state;
     if (reducing) average(piece);

@@ -107,6 +107,8 @@ class DeviceSlice {
   bool has_results_ = false;
 };
 
+/// The number with which this rank draws when it encodes its own elements, as the CPU's codec does.
+std::uint32_t own_encoder(const Operation& op, const SliceJob& job);
 /// The most that DeviceSlice::values() takes of a pool.
 std::size_t values_bytes(const SliceJob& job);
 /// The workspace in which the job's coders can encode and decode any of its pieces.

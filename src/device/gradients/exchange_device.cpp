@@ -14,11 +14,13 @@
 #include "cuda/core/virtual_memory.hpp"
 #include "src/device/calls/set_up.hpp"
 #include "src/device/gradients/device_slice.hpp"
+#include "src/device/gradients/device_state.hpp"
 #include "src/device/gradients/peer_exchange.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/engine/stream_wait.hpp"
 #include "src/exchange/rounds.hpp"
+#include "src/exchange/sizes/residual_memory.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -32,51 +34,6 @@ int device_for_gradients() {
   require_gpu("gradients are in device memory");
   return gpu::current_device();
 }
-
-/// A device compressor's state as the exchange keeps it.
-class DeviceState final : public CompressorState {
- public:
-  /// `state`: null if the device keeps nothing. `on_host`: what else a method remembers, or null.
-  DeviceState(SharedDevice& device, std::unique_ptr<gpu::DeviceCompressorState> state,
-              std::unique_ptr<CompressorState> on_host = nullptr)
-      : device_(device), state_(std::move(state)), on_host_(std::move(on_host)) {
-    if (state_) device_.states_changed();
-  }
-
-  gpu::DeviceCompressorState* state() noexcept { return state_.get(); }
-  CompressorState* on_host() const noexcept { return on_host_.get(); }
-
-  void commit() noexcept override {
-    if (!state_) return;
-    const gpu::DeviceGuard guard(device_.device());
-    state_->commit(device_.states_stream());
-    device_.states_changed();
-    if (on_host_) on_host_->commit();
-  }
-  void rollback() noexcept override {
-    if (state_) state_->rollback();
-    if (on_host_) on_host_->rollback();
-  }
-  std::vector<std::byte> save() const override {
-    if (!state_) return {};
-    const gpu::DeviceGuard guard(device_.device());
-    std::vector<std::byte> bytes = state_->save(device_.states_stream());
-    if (on_host_) std::ranges::copy(on_host_->save(), std::back_inserter(bytes));
-    return bytes;
-  }
-  void load(std::span<const std::byte> bytes) override {
-    if (!state_) return;
-    const gpu::DeviceGuard guard(device_.device());
-    const std::size_t own = on_host_ ? std::min(bytes.size(), state_->saved_bytes()) : bytes.size();
-    state_->load(bytes.first(own), device_.states_stream());
-    if (on_host_) on_host_->load(bytes.subspan(own));
-  }
-
- private:
-  SharedDevice& device_;
-  std::unique_ptr<gpu::DeviceCompressorState> state_;
-  std::unique_ptr<CompressorState> on_host_;
-};
 
 gpu::DeviceBuffer copy_to_device(std::span<const std::byte> bytes, gpu::StreamView stream) {
   gpu::DeviceBuffer buffer(bytes.size());
@@ -240,7 +197,9 @@ std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& 
   if (!stands_in_for_peers_ && !peers_) return 0;
   if (const auto found = share_units_.find(compressor.get()); found != share_units_.end())
     return found->second;
-  return share_units_[compressor.get()] = gpu::share_unit(gpu::CompressedMethod(compressor));
+  // A spec that may move to the CPU keeps the CPU's shares, which its stored checkpoints have too.
+  return share_units_[compressor.get()] =
+             may_move_to_host(*compressor) ? 0 : gpu::share_unit(gpu::CompressedMethod(compressor));
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
@@ -414,7 +373,7 @@ Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
       slice.average(piece);
       device_state_of(piece.part->state)->mark_written(0, piece.count);
     }
-    slice.store();
+    if (job.gives_result_to(op.rank())) slice.store();
   });
   co_await store;
 }

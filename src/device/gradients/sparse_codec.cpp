@@ -14,6 +14,7 @@
 #include "cuda/twins/feedback.hpp"
 #include "cuda/twins/room.hpp"
 #include "cuda/twins/sparse/kernels.hpp"
+#include "src/device/gradients/device_slice.hpp"
 
 namespace tersum::runtime {
 namespace {
@@ -139,7 +140,7 @@ Task<> SparseCodec::run(Lane lane) {
                               {},
                               {held.data() + used.device, own.device},
                               {pinned_.data() + used.host, own.host}};
-      part.context = context_of(parts_[i], encoder_of(op_, job_, op_.rank()));
+      part.context = context_of(parts_[i], own_encoder(op_, job_));
       part.ranks = op_.size();
       if (const auto* const state = device_state_of(parts_[i].part->state))
         part.arrays = state->arrays_from(part.context.offset);

@@ -13,6 +13,7 @@
 #include "src/exchange/checkpoints/common_state.hpp"
 #include "src/exchange/checkpoints/host_residuals.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
+#include "src/exchange/checkpoints/scalable_state.hpp"
 #include "src/exchange/checkpoints/sum_residuals.hpp"
 #include "src/exchange/exchange_state.hpp"
 
@@ -39,6 +40,12 @@ Bytes scaled(const CompressorState& state, double factor) {
     compressors::kernels::multiply(saved.array(a).data(), static_cast<float>(factor),
                                    saved.array(a).data(), saved.count());
   return std::move(saved).bytes();
+}
+
+void scale_state(CompressorState& state, double factor) {
+  auto* const scalable = dynamic_cast<ScalableState*>(&state);
+  if (scalable == nullptr || !scalable->scale(static_cast<float>(factor)))
+    state.load(scaled(state, factor));
 }
 
 /// What ranks owe of one gradient becomes one state, `into`. A rank's own residuals count as its
@@ -336,7 +343,7 @@ void ExchangeState::scale_residuals(double factor) {
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
     if (!plan_->gradients[g].method->traits().keeps_gradients) continue;
     for (CompressorState* const state : {memory_->state(g), memory_->reducer_state(g)})
-      if (state != nullptr) state->load(scaled(*state, factor));
+      if (state != nullptr) scale_state(*state, factor);
   }
   scale_ *= factor;
 }

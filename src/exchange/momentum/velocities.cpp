@@ -4,7 +4,7 @@
 
 namespace tersum::runtime {
 
-Velocities::Velocities(std::span<const Gradient> gradients, std::span<const double> momenta) {
+Velocities::Velocities(std::span<const Gradient> gradients, std::span<const double> momenta) try {
   for (std::size_t i = 0; i < gradients.size(); ++i) {
     if (momenta[i] != 0 && !is_floating(gradients[i].dtype))
       throw Error(Code::InvalidArgument,
@@ -17,6 +17,16 @@ Velocities::Velocities(std::span<const Gradient> gradients, std::span<const doub
     added.last = added.spare();
     added.spare();  // so that no step has to allocate
   }
+} catch (const Error& error) {
+  if (error.code() != Code::OutOfMemory) throw;
+  std::size_t bytes = 0;
+  for (std::size_t i = 0; i < gradients.size(); ++i)
+    if (momenta[i] != 0) bytes += 2 * gradients[i].count * element_bytes(gradients[i].dtype);
+  throw Error(Code::OutOfMemory,
+              "there is no room for the " + std::to_string(bytes) +
+                  " bytes of velocities that a compressor with momentum needs beside its "
+                  "residuals. Use preset:lean, which keeps none (" +
+                  error.status().message() + ")");
 }
 
 /// Returns a copy that holds neither the last velocity nor the marked one.
