@@ -49,52 +49,59 @@ plugins:
 
 nav:
   - Tersum: index.md
-  - Guide:
+  - Start:
       - guide/will-it-pay.md
       - guide/install.md
-      - guide/choosing.md
-      - guide/ddp.md
-      - guide/fsdp.md
-      - guide/frameworks.md
-      - guide/slow-links.md
-      - guide/failures.md
-      - guide/checkpoints.md
-      - guide/troubleshooting.md
+      - guide/first-job.md
+  - Uses:
+      - PyTorch:
+          - guide/frameworks.md
+          - guide/ddp.md
+          - guide/fsdp.md
       - guide/linking.md
       - guide/horovod.md
       - guide/benchmarks.md
+  - Tasks:
+      - guide/choosing.md
+      - guide/checkpoints.md
+      - guide/slow-links.md
+      - guide/failures.md
+      - guide/troubleshooting.md
   - Reference:
-      - PyTorch:
-          - reference/torch-api.md
-          - reference/pytorch.md
-          - reference/checkpoints.md
-          - reference/sharding.md
-          - reference/sync.md
-          - reference/demo-optimizer.md
-          - reference/pipelines.md
-          - reference/elastic.md
-          - reference/fault-tolerance.md
-          - reference/combinations.md
-      - Other interfaces:
-          - reference/python.md
-          - reference/jax.md
-          - reference/horovod.md
-          - reference/cpp.md
-          - reference/parameter-server.md
-      - Methods:
+      - Methods and settings:
+          - reference/settings.md
           - reference/compressors.md
           - reference/definitions.md
           - reference/methods.md
+          - reference/sync.md
+          - reference/demo-optimizer.md
+      - Tools:
+          - reference/tools.md
+          - reference/monitoring.md
+          - reference/building.md
+      - Hosts:
+          - reference/clusters.md
+          - reference/gpu.md
+          - reference/resources.md
+      - PyTorch:
+          - reference/pytorch.md
+          - reference/sharding.md
+          - reference/pipelines.md
+          - reference/checkpoints.md
+          - reference/combinations.md
+          - reference/torch-api.md
+      - Failures:
+          - reference/elastic.md
+          - reference/fault-tolerance.md
+      - Other interfaces:
+          - reference/cpp.md
+          - reference/horovod.md
+          - reference/jax.md
+          - reference/python.md
+          - reference/parameter-server.md
+      - This release:
           - reference/performance.md
           - results/README.md
-      - Operation:
-          - reference/building.md
-          - reference/settings.md
-          - reference/tools.md
-          - reference/clusters.md
-          - reference/resources.md
-          - reference/gpu.md
-          - reference/monitoring.md
           - reference/formats.md
           - changelog.md
           - security.md
@@ -103,6 +110,8 @@ nav:
       - design/architecture.md
       - design/python.md
       - design/scheduling.md
+      - design/compressed-calls.md
+      - design/monitoring.md
       - design/gpu.md
       - design/elastic.md
       - design/extending.md

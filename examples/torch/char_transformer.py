@@ -6,7 +6,7 @@ compressed. Needs PyTorch and tersum; the text is Python's own language referenc
     tersum-run -n 2 -- python3 examples/torch/char_transformer.py --steps 100 --compressors none sign+ef
     tersum-run -n 2 -- python3 examples/torch/char_transformer.py --compressors none --sync local:steps=16 diloco:steps=50
 
-With --sync the ranks meet less often than in every step: docs/reference/sync.md has all methods.
+With --sync the ranks synchronize only every few steps: docs/reference/sync.md has all methods.
 
 Writes char_transformer.svg: the loss over time. Compression pays between machines, where the network is slow; on one machine
 it costs time.

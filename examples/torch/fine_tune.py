@@ -1,10 +1,11 @@
 """Fine-tunes distilgpt2 on Python's language reference, with Hugging Face's Trainer.
 
-The program knows nothing of Tersum. Its launcher compresses the gradients:
+The program knows nothing of Tersum. One variable compresses its gradients, and the second makes
+one machine act as two hosts with a slow link:
 
-    TERSUM_COMPRESSOR=preset:lean torchrun --nproc_per_node=2 -m tersum.torch fine_tune.py
+    TERSUM_AUTO=preset:lean TERSUM_EMULATE=100mbit torchrun --nproc_per_node=2 fine_tune.py
 
-With --shard, TERSUM_TORCH_WEIGHTS=delta also spares the weights that have not changed.
+With --shard, Tersum also spares the weights that have not changed.
 """
 
 import argparse

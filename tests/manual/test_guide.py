@@ -31,6 +31,13 @@ def check_the_plan(output):
     assert "TERSUM_COMPRESSOR=preset:lean" in output.splitlines()[-1]
 
 
+def check_the_first_job(output):
+    """The page's lines appear, apart from their figures."""
+    shown = blocks(PAGES["first-job.md"], "text")[0].splitlines()
+    for line in shown:
+        assert line == "..." or re.match(r"\D*", line)[0] in output, output
+
+
 def check_ddp(output):
     assert output.count(re.search(r"Each rank prints `(.*?)`", PAGES["ddp.md"])[1]) == 2, output
 
@@ -63,6 +70,7 @@ def check_the_trainers(output):
 CHECKS = {
     "linking.md": check_the_trainers,
     "will-it-pay.md": check_the_plan,
+    "first-job.md": check_the_first_job,
     "ddp.md": check_ddp,
     "fsdp.md": check_the_trainer,
     "failures.md": check_failures,

@@ -4,7 +4,23 @@
     torchrun --nproc_per_node=8 -m tersum.check
 
 Launch it like a training job, on all hosts. Rank 0 prints a report, which holds no secrets:
-paste it into a bug report. The exit status is 0 only if all parts have passed.
+paste it into a bug report. Only an error in it may name a host's address. The exit status is 0
+only if all parts have passed. They run in this order:
+
+  machine, start, join  list versions, devices and settings, and make a process group.
+  bits   compares an all-reduce and a reduce-scatter with the backend's, and gives the
+         compressor's relative error.
+  train  trains a small transformer without and with the compressor. The last losses must agree
+         within 5 %, and all ranks must end with the same weights.
+  link   times your model's all-reduce in up to five rounds, and prints medians and ranges. With
+         several hosts it also compares one TCP connection with all of them.
+  gain   says that compression pays if a plain step would take 5 % longer, with communication
+         beside the backward pass. For lean it advises the most bits that are within 5 % of the
+         fastest. If an answer lies within the noise, run again on idle hosts, or raise --limit.
+
+A part that crashes or exceeds --limit is reported with its stack, and ends the run. Only start has
+10 minutes, since --backend tersum may compile. One GPU is enough: ranks that share one count as
+hosts of their own.
 """
 
 from __future__ import annotations
