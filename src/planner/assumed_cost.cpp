@@ -18,7 +18,8 @@ constexpr auto kAssumedStartUp = std::chrono::microseconds(100);
 constexpr int kStartUpsAtOnce = 2;
 
 /// CPU time for a byte of gradients. The table has the milliseconds in which one core encodes
-/// 100 MB (bench/results/cpu.md). An exchange makes three such passes: encode, combine, decode.
+/// 100 MB, rounded from `tersum-bench feedback/encode` on a Xeon at 2 GHz. An exchange makes three
+/// such passes: encode, combine, decode.
 double cpu_ns_per_byte(const Compressor& method) {
   constexpr double kSlowestMs = 82, kPasses = 3;
   constexpr std::pair<std::string_view, double> kEncodeMs[] = {

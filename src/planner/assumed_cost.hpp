@@ -8,7 +8,7 @@
 
 namespace tersum::planner {
 
-/// The time in which the reference CPU copies a byte (bench/results/cpu.md).
+/// The time in which the reference CPU copies a byte (`tersum-bench feedback/encode`).
 inline constexpr double kCopyNsPerByte = 0.34;
 
 /// What measure_here() gives, with the times of a reference CPU. The bytes are counted in

@@ -1,5 +1,5 @@
 """Checks that the manual tells the truth: the example of docs/reference/cpp.md is a part of examples/quick_start.cpp, tables of settings
-and compressors are those of tersum-info, and docs/reference/methods.md has every compressor.
+and compressors are those of tersum-info, and docs/design/methods.md has every compressor.
 
 usage: readme.py ROOT TERSUM_INFO [--update]     --update writes the tables
 """
@@ -22,10 +22,23 @@ def block(text, name):
     return match.group(1)
 
 
+def shortened(settings):
+    """The table of settings with a star for "must agree", and without what the page's spellings say."""
+    rows = ["| variable | default | allowed | meaning |", "|---|---|---|---|"]
+    for row in settings.splitlines()[2:]:
+        variable, default, allowed, must_agree, meaning = row[2:-2].split(" | ")
+        allowed = re.sub(r"^(integer|choice|bytes|m\w+seconds): |, no control .*| \(suffixes .*", "", allowed)
+        star = r"\*" if must_agree == "yes" else ""
+        rows.append(f"| {variable}{star} | {default} | {allowed} | {meaning} |")
+    return "\n".join(rows) + "\n"
+
+
 def tables(tool):
-    """The tool's Markdown, made without any setting of this process's environment."""
+    """The manual's tables, from the tool's Markdown without any setting of this process's environment."""
     environment = {k: v for k, v in os.environ.items() if not k.startswith("TERSUM_")}
-    return subprocess.run([tool, "--markdown"], env=environment, check=True, capture_output=True, text=True).stdout
+    printed = subprocess.run([tool, "--markdown"], env=environment, check=True, capture_output=True, text=True).stdout
+    settings = block(printed, "settings")
+    return printed.replace(settings, shortened(settings))
 
 
 def code(text):
@@ -46,10 +59,10 @@ def problems(root, tool):
     wanted = [line.strip() for line in code(example.group(1)).splitlines()]
     if not any(plain[i:i + len(wanted)] == wanted for i in range(len(plain))):
         yield "the example in docs/reference/cpp.md is not a part of examples/quick_start.cpp"
-    methods = (root / "docs/reference/methods.md").read_text(encoding="utf-8")
+    methods = (root / "docs/design/methods.md").read_text(encoding="utf-8")
     for name in re.findall(r"^\| (`[^`]+`)", block(printed, "compressors"), re.M):
         if name not in "".join(re.findall(r"^\|[^|]*", methods, re.M)):
-            yield f"docs/reference/methods.md has no row for {name}"
+            yield f"docs/design/methods.md has no row for {name}"
 
 
 def update(root, tool):

@@ -100,7 +100,7 @@ double parameter(const std::string& spec, const std::string& key) {
   return std::stod(spec.substr(spec.find(key + "=") + key.size() + 1));
 }
 
-/// docs/reference/compressors.md, "When the rest arrives": how much of `before` may be left after `steps`
+/// docs/design/methods.md, "When the residual arrives": how much of `before` may be left after `steps`
 /// steps without gradients, by the largest element and by the norm.
 void expect_little_left(const Compressor& compressor, const Floats& before, const Floats& after,
                         double steps) {

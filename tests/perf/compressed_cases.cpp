@@ -61,7 +61,7 @@ double payload_bytes(const Compressor& compressor) {
   return bytes;
 }
 
-/// Methods with rounds have no single payload. These are the sizes of docs/reference/methods.md,
+/// Methods with rounds have no single payload. These are the sizes of docs/design/methods.md,
 /// as what each of two ranks sends.
 double bytes_of_rounds(const std::string& name) {
   constexpr double kAll = kCount, kFactors = 2 * kSide, kKept = kAll / 100;
