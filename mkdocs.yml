@@ -71,8 +71,6 @@ nav:
       - Methods and settings:
           - reference/settings.md
           - reference/compressors.md
-          - reference/definitions.md
-          - reference/methods.md
           - reference/sync.md
           - reference/demo-optimizer.md
       - Tools:
@@ -113,6 +111,8 @@ nav:
       - design/compressed-calls.md
       - design/monitoring.md
       - design/gpu.md
+      - design/resources.md
+      - design/methods.md
       - design/elastic.md
       - design/extending.md
       - design/adding-a-compressor.md

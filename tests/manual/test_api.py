@@ -79,6 +79,6 @@ def test_no_public_module_is_left_out():
 def test_each_compressor_has_its_definition():
     table = (ROOT / "docs/reference/compressors.md").read_text(encoding="utf-8")
     names = re.findall(r"^\| `([^`]+)`", table.partition("<!-- compressors:end")[0], re.M)
-    html = (ROOT / "build/site/reference/definitions.html").read_text(encoding="utf-8")
+    html = (ROOT / "build/site/design/methods.html").read_text(encoding="utf-8")
     headings = re.findall(r"\w+", " ".join(re.findall(r"<h2[^>]*>([^<]*)", html)))
     assert names and set(names) <= set(headings)

@@ -1,6 +1,6 @@
 """What TERSUM_AUTO takes of a process and its host, and what it leaves to the program.
 
-With pytest's -s, the soak tests print the figures of docs/reference/resources.md.
+With pytest's -s, the soak tests print the amounts that a job takes (docs/design/resources.md).
 """
 
 import collections
