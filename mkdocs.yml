@@ -84,7 +84,6 @@ nav:
       - PyTorch:
           - reference/pytorch.md
           - reference/sharding.md
-          - reference/pipelines.md
           - reference/checkpoints.md
           - reference/combinations.md
           - reference/torch-api.md
@@ -107,6 +106,12 @@ nav:
       - design/concepts.md
       - design/architecture.md
       - design/python.md
+      - design/attaching.md
+      - design/patches.md
+      - design/backend.md
+      - design/feedback.md
+      - design/sharding.md
+      - design/sync.md
       - design/scheduling.md
       - design/compressed-calls.md
       - design/monitoring.md

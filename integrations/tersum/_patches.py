@@ -1,4 +1,4 @@
-"""Holds every process-wide patch that Tersum makes. docs/reference/pytorch.md lists them.
+"""Holds every process-wide patch that Tersum makes. docs/design/patches.md lists them.
 
 A patch is installed while it has listeners. Removing its last listener removes the patch, and
 undo() removes all patches.
@@ -461,7 +461,7 @@ def active() -> list[str]:
 def undo() -> None:
     """Removes all of Tersum's patches from this process. Call it on all ranks, between steps.
 
-    The launcher (`python -m tersum.torch`) then compresses no further model. Models keep their
+    TERSUM_AUTO and `python -m tersum.torch` then compress no further model. Models keep their
     compression, but their error-feedback residuals no longer follow PyTorch's clip_grad_norm_(), a
     GradScaler that Tersum has not seen yet, or a rollback to an earlier checkpoint. So first call
     close() on what compress() has returned.

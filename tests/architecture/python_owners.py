@@ -1,4 +1,4 @@
-"""Checks that three jobs behind TERSUM_AUTO each stay with their owner in docs/design/python.md.
+"""Checks that three jobs behind TERSUM_AUTO each stay with their owner in docs/design/attaching.md.
 
 architecture.py runs this check. It looks for the names without which a module cannot do the job.
 """

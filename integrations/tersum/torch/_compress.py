@@ -85,8 +85,8 @@ def _check_model(model: Any, weights: str) -> None:
         )
     if is_compressed(model) and _reducers[model]._is_attached:
         raise ValueError(
-            "the launcher or an adapter has compressed this model already: call compress() before "
-            "the first forward pass and without an adapter, or remove the call"
+            "Tersum has attached to the job, and has compressed this model already: call "
+            "compress() before the first forward pass and without an adapter, or remove the call"
         )
     if is_compressed(model):
         raise ValueError(
@@ -374,7 +374,7 @@ def reducer_of(model: Any) -> Reducer:
 def statistics(model: Any) -> dict[str, int]:
     """Returns this rank's counters of steps and bytes for a model, as Reducer.statistics() does.
 
-    model: A model that compress() or elastic() has set up. The launcher `python -m tersum.torch`
+    model: A model that compress() or elastic() has set up. TERSUM_AUTO, `python -m tersum.torch`
         and the adapters for Transformers, Accelerate and Lightning set up models too.
 
     Raises ValueError for any other model.

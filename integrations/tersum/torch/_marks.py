@@ -42,7 +42,7 @@ class NoLauncherError(dist.DistBackendError):
     @classmethod
     def of(cls, ranks: list[int], more: str = "") -> NoLauncherError:
         """Returns the error for these global ranks. `more` ends its message."""
-        return cls(f"{in_words(ranks)} started without the launcher: {remedy()}{more}")
+        return cls(f"{in_words(ranks)} started without Tersum's patches: {remedy()}{more}")
 
 
 def leave(store: dist.Store, rank: int, settings: Mapping[str, str]) -> None:
@@ -163,7 +163,7 @@ def require_launcher(group: dist.ProcessGroup) -> None:
             raise NoLauncherError.of(
                 started, ". If it calls Tersum by itself later, raise TERSUM_JOIN_TIMEOUT_MS"
             )
-        doubt = f"there is no sign of Tersum's launcher on {in_words(missing)} after {waited:.0f} s"
+        doubt = f"there is no sign of Tersum's patches on {in_words(missing)} after {waited:.0f} s"
         if waited > max(grace, _torch_private.timeout_of(group)):
             raise dist.DistBackendError(f"{doubt}: {remedy()}")
         if waited > grace and not has_warned:

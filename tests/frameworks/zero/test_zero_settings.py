@@ -40,7 +40,7 @@ def half_launched(me):
     dist.init_process_group("gloo")
     engine = engine_of(Net(), 3)
     if me.rank == 1:
-        with pytest.raises(RuntimeError, match="rank 0 started without the launcher"):
+        with pytest.raises(RuntimeError, match="rank 0 started without Tersum's patches"):
             engine(1)
     dist.barrier()
 

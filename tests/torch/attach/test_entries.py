@@ -226,9 +226,8 @@ def test_a_patch_under_that_of_another_library_falls_silent(monkeypatch):
 
 
 def test_the_manual_lists_every_patch():
-    manual = (ROOT / "docs/reference/pytorch.md").read_text(encoding="utf-8")
+    listed = (ROOT / "docs/design/patches.md").read_text(encoding="utf-8")
     names = {patch.name.rpartition(".")[2] for patch in _patches.ALL}
-    listed = manual.partition("## What Tersum patches")[2].partition("\n## ")[0]
     assert [name for name in names if name not in listed] == []
 
 

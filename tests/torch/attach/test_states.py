@@ -137,7 +137,7 @@ def test_the_notes_hold_each_guard_on_the_weights():
 
 
 def test_the_design_page_names_each_state_and_event():
-    page = Path(__file__).parents[3] / "docs/design/python.md"
+    page = Path(__file__).parents[3] / "docs/design/attaching.md"
     named = set(re.findall(r"`([A-Z_]+)`", page.read_text(encoding="utf-8")))
     assert {one.name for one in (*State, *Event)} <= named
 

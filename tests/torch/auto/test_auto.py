@@ -88,7 +88,7 @@ def test_a_broken_install_ends_the_job_and_both_ranks_say_why(tmp_path, without_
 
 def test_a_worker_without_the_variable_is_named_before_the_first_step(tmp_path):
     (output, status), _ = two_ranks(tmp_path, {"TERSUM_AUTO": LEAN}, {})
-    assert "rank 1 started without the launcher: install Tersum on all hosts, and set" in output
+    assert "rank 1 started without Tersum's patches: install Tersum on all hosts, and set" in output
     assert status and "step 0" not in output
 
 

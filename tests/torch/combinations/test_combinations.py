@@ -1,4 +1,4 @@
-"""The tables of docs/reference/combinations.md. UPDATE_MANUAL=1 writes this device's anew."""
+"""The table of docs/reference/combinations.md. UPDATE_MANUAL=1 writes it anew."""
 
 import importlib.util
 import itertools
@@ -14,7 +14,6 @@ from ports import free_port
 pytestmark = [pytest.mark.on_gpus, pytest.mark.soak(long=True)]
 
 PAGE = Path(__file__).parents[3] / "docs/reference/combinations.md"
-HEADINGS = {"cpu": "### On CPUs", "simgpu": "### On the simulated GPU"}
 CELLS = list(itertools.product(SOURCES, METHODS, MEMBERS))
 ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": str(RANKS)}
 ENVIRONMENT["TERSUM_SECRET"] = "of the elastic jobs"
@@ -52,10 +51,10 @@ def row_of(source, members, results):
 
 
 def test_each_cell_works_or_is_refused_as_the_manual_says(results, device):
-    if device not in HEADINGS:
+    if device not in ("cpu", "simgpu"):
         pytest.skip("the manual has no table for real GPUs")
     page = PAGE.read_text()
-    table = re.search(rf"{HEADINGS[device]}\n\n\|.*\n\|-.*\n((?:\|.*\n)*)", page)
+    table = re.search(r"## What works together\n\n\|.*\n\|-.*\n((?:\|.*\n)*)", page)
     written, rows = table[1].splitlines(), []
     for members, source in itertools.product(MEMBERS, SOURCES):
         if (source, "DeMo", members) in results:

@@ -60,7 +60,7 @@ def refused(_):
     _launcher.install()
     model, optimizer = made()
     step(model, optimizer)
-    with pytest.raises(ValueError, match=r"launcher.*call elastic\(\) before the model's first"):
+    with pytest.raises(ValueError, match=r"attaches.*call elastic\(\) before the model's first"):
         train(model, optimizer)
 
 

@@ -136,7 +136,7 @@ def read_marks(me):
         os.environ["TERSUM_JOIN_TIMEOUT_MS"] = "1"
         _marks.require_launcher(row)
         error = message_of(_marks.NoLauncherError, _marks.require_launcher, world)
-        assert error.startswith("ranks 2, 3 started without the launcher")
+        assert error.startswith("ranks 2, 3 started without Tersum's patches")
     dist.barrier()
     if me.rank == 3:
         _marks.leave(store, 3, {"unfit": "too old"})

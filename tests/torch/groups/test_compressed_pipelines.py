@@ -150,10 +150,12 @@ def test_compressing_again_opens_no_connections_and_counts_anew(job, device):
 
 
 def run_the_manual(me):
-    page = (Path(__file__).parents[3] / "docs/reference/pipelines.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/pytorch.md").read_text()
     names = {}
-    exec(re.search(r"```python\n(.*?)```", page, re.S)[1], names)
-    return names["counters"]["dense_bytes"]
+    exec(re.search(r"## Pipelines\n.*?```python\n(.*?)```", page, re.S)[1], names)
+    counters = names["counters"]
+    assert counters["sent_bytes"] < counters["dense_bytes"] / 6
+    return counters["dense_bytes"]
 
 
 def test_the_example_of_the_manual_runs(job, device):

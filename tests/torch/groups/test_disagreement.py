@@ -90,8 +90,8 @@ def errors_of(job, capfd, kind, *starts, own=None):
         ("hook", {}, LEAN, "TERSUM_COMPRESSOR"),
         ("fsdp2", {}, LEAN, "TERSUM_COMPRESSOR"),
         ("ddp", LEAN, {**LEAN, "TORCH_OVERLAP": "ja"}, "rank 1: TERSUM_TORCH_OVERLAP=ja"),
-        ("ddp", {**LEAN, **NO_GRACE}, None, "rank 1 started without the launcher"),
-        ("fsdp2", None, NO_GRACE, "rank 0 started without the launcher"),
+        ("ddp", {**LEAN, **NO_GRACE}, None, "rank 1 started without Tersum's patches"),
+        ("fsdp2", None, NO_GRACE, "rank 0 started without Tersum's patches"),
     ],
 )
 def test_the_launcher_names_what_differs(job, capfd, kind, first, second, words):
@@ -103,12 +103,12 @@ def test_the_launcher_names_what_differs(job, capfd, kind, first, second, words)
     ("kind", "start"), [("fsdp1", LEAN), ("untrained", {}), ("ddp", LOCAL), ("ddp", ALL_CALLS)]
 )
 def test_a_host_without_the_launcher_in_other_jobs(job, capfd, kind, start):
-    assert "rank 1 started without the launcher" in errors_of(job, capfd, kind, start, None)[0]
+    assert "rank 1 started without Tersum's patches" in errors_of(job, capfd, kind, start, None)[0]
 
 
 def test_an_own_call_does_not_stand_in_for_the_launcher(job, capfd):
     errors = errors_of(job, capfd, "fsdp2", {}, None, own="unlaunched")
-    assert "rank 1 started without the launcher" in errors[0]
+    assert "rank 1 started without Tersum's patches" in errors[0]
 
 
 @pytest.mark.parametrize(

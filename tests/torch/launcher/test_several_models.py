@@ -105,7 +105,7 @@ def left_to_the_program(rank):
     late = model_of("Late", "plain")
     fully_shard(late, ignored_params={late[0].bias})
     late(x).sum().backward()
-    with pytest.raises(ValueError, match="the launcher or an adapter has compressed this model"):
+    with pytest.raises(ValueError, match="attached to the job, and has compressed this model"):
         tt.compress(late, "none")
     half = _MixedPrecision(torch.float16, torch.float16, torch.float16)
     with pytest.MonkeyPatch.context() as patch:

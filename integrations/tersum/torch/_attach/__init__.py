@@ -1,6 +1,6 @@
 """Takes models over on behalf of TERSUM_AUTO, the launcher or a framework's adapter.
 
-docs/design/python.md describes how: start with the table in states.py.
+docs/design/attaching.md describes how: start with the table in states.py.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from typing import Any
 from torch.nn import Module
 
 _ORDER = "call elastic() first, and then {}()"
-_BY_LAUNCHER = ". With the launcher or an adapter, call elastic() before the model's first step"
+_BY_LAUNCHER = ". If Tersum attaches to the job, call elastic() before the model's first step"
 
 syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the open results of sync(), outside any job
 # The open Reducers outside any job. True if its options are those of compress(model) alone.

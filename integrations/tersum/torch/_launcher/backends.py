@@ -82,10 +82,10 @@ def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
     if not (missing := [rank for rank in range(size) if rank not in marks]):
         return
     if any("tersum" not in key for key in getattr(store, "list_keys", list)()):
-        raise _OtherBackendError(f"or the launcher is missing on {_marks.in_words(missing)}")
+        raise _OtherBackendError(f"or Tersum's patches are missing on {_marks.in_words(missing)}")
     if _WARNING_SECONDS <= waited < _WARNING_SECONDS + 1:
         Log().warning(
-            "tersum: there is no sign of the launcher on %s. Unless that is a late start, %s",
+            "tersum: there is no sign of Tersum's patches on %s. Unless that is a late start, %s",
             _marks.in_words(missing),
             _marks.remedy(),
         )

@@ -292,7 +292,7 @@ class Ddp(Kind):
             _tap.refuse_unsupported(self.model)  # Some of DDP's options bring a hook.
             raise ValueError(
                 f"the program registers the communication hook {hooks[0].__name__}, and DDP allows "
-                "only one: remove it, or start the program without Tersum's launcher"
+                "only one: remove it, or start the program without Tersum"
             )
         _agreement.require_same_start(self.model.process_group, "sync", "compressor")
         return True
