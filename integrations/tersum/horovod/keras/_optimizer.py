@@ -66,8 +66,19 @@ def DistributedOptimizer(
 ) -> Any:
     """Returns an optimizer like the given one of Keras, which applies the gradients of all ranks.
 
-    It is a new one, unless the given one has a state, which it then keeps. It also has the methods
-    `register_local_var(var)` and `statistics()`.
+    It is a new one, and the given one stays plain. But the given one itself becomes distributed if
+    it has a state, if get_config() cannot rebuild it, or if the program drops the result unused.
+    The result also has `register_local_var(var)`, and `statistics()` for this rank's totals of
+    `steps`, `sent_bytes` and `dense_bytes`.
+
+    It averages in apply(), apply_gradients(), stateless_apply() and minimize(), before Keras clips
+    or accumulates. So Keras's own `gradient_accumulation_steps` sends every pass. A call of
+    update_step() is refused, since it would apply a local gradient. A LossScaleOptimizer may be
+    inside or outside, or come from compile(). Under one, wrap a MultiOptimizer and not its members.
+
+    Gradients are matched by their position, so all ranks must list the variables in one order. In
+    eager steps, a gradient that is None on some ranks counts as zeros there, and a result is dense
+    if any rank's gradient is. A compiled step raises an error in both cases.
 
     compression: Compression.none, .fp16, a class of your own, or Compression.spec("preset:lean").
         TERSUM_COMPRESSOR takes the place of Compression.none and Compression.fp16.
@@ -75,6 +86,9 @@ def DistributedOptimizer(
     gradient_predivide_factor: gradients are divided by it before the sum, and multiplied after it.
     op: Average or Sum.
     backward_passes_per_step: the gradients of so many passes are summed, and then sent and applied.
+        The sums lie in host memory, except on PyTorch. `iterations` counts steps in Keras 3. In
+        tf-keras it counts passes, so schedules and Adam's bias correction advance with each pass,
+        and compute_gradients() returns the pass's local gradients.
     average_aggregated_gradients: divides that sum by the number of passes.
     process_set: the ranks that take part.
     scale_local_gradients: divides the gradients of local variables by the number of ranks.
@@ -151,6 +165,12 @@ def load_model(
     legacy_opts: bool = False,
 ) -> Any:
     """Loads a model, and distributes its optimizers with their state and their saved options.
+
+    Unlike Keras's own loading, it also distributes optimizers that were saved plain. In a job of
+    several ranks, Keras's loading and copying distribute those that were, even before init(). In a
+    .keras file that includes optimizers in the model's attributes, and those of a MultiOptimizer.
+    A process set is found by its ranks, and a compressor class of your own becomes
+    Compression.none. To train such a model on one rank alone, compile it with a plain optimizer.
 
     custom_optimizers: the classes of your own optimizers.
     compression: by default, the one with which the model was saved.

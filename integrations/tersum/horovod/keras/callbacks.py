@@ -71,6 +71,11 @@ class BroadcastGlobalVariablesCallback(_Callback):
     again after the first batch, which may have created variables. It raises an error if the next
     batch changes weights differently on the ranks, because nothing averages their gradients.
 
+    Each rank keeps the random seeds of its layers. With local variables, it also keeps what its
+    layers have adapted to, as it does under broadcast_variables(). If a program replaces
+    on_batch_end(), only that method broadcasts. If the root rank waits in join(), the lowest of the
+    other ranks takes its part.
+
     local_variables: the variables that each rank keeps for itself.
     device: it has no effect.
     """
@@ -214,8 +219,9 @@ class BroadcastGlobalVariablesCallback(_Callback):
 class MetricAverageCallback(_Callback):
     """Gives all ranks each metric of an epoch, as its average over the ranks that have it.
 
-    Put it before the callbacks that read metrics. It raises an error if a callback has given the
-    ranks different learning rates. `device` has no effect.
+    Put it before the callbacks that read metrics, which then decide alike even if only one rank
+    validates. The metrics of a batch stay each rank's own. It raises an error if the ranks'
+    learning rates differ, unless TERSUM_CHECK_REPLICAS=0 is set. `device` has no effect.
     """
 
     def __init__(self, device: str = "", process_set: Any = global_process_set) -> None:

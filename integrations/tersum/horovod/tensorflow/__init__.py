@@ -1,5 +1,8 @@
 """Provides horovod.tensorflow on Tersum.
 
+A SavedModel of TensorFlow 2 loads and serves without Tersum, but its functions that make Horovod's
+calls raise an error. A saved graph of tf.compat.v1 with such calls needs this import to load.
+
 Example:
 
     hvd.init()

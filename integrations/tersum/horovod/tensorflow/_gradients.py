@@ -138,6 +138,14 @@ def DistributedGradientTape(
     The residuals of error feedback belong to the variables, so each step may use a new tape. The
     tape also has `register_local_source(variable)` and `statistics()`. The other arguments are
     those of horovod.keras.DistributedOptimizer(), but `op` may be any reduction.
+
+    The tape knows a loss scale only if its target is the very result of scale_loss() or
+    get_scaled_loss(). It refuses compressors that apply momentum.
+
+    A DistributedOptimizer does not send the tape's results again if they are still bitwise
+    identical on all ranks, as after clipping. Up to 16 results for one variable may wait to be
+    applied. If you never apply one, a later gradient that is identical on all ranks counts as
+    reduced, so Sum does not add it up. The same holds for compute_gradients() in tf-keras.
     """
     if not isinstance(gradtape, tf.GradientTape):
         raise ValueError(f"DistributedGradientTape() takes a tf.GradientTape, and not {gradtape!r}")
@@ -193,7 +201,8 @@ def DistributedOptimizer(
 ) -> Any:
     """Does what horovod.keras.DistributedOptimizer() does, also for tf.compat.v1.train.
 
-    An optimizer of tf.compat.v1.train gets a wrapper, whose compute_gradients() reduces.
+    An optimizer of tf.compat.v1.train gets a wrapper, whose compute_gradients() reduces. Only the
+    process that has built its nodes can run them.
     """
     if isinstance(optimizer, tf.compat.v1.train.Optimizer):
         if op == Adasum:

@@ -15,7 +15,8 @@ class SyncBatchNormalization(tf.keras.layers.BatchNormalization):
     """BatchNormalization that trains with the mean and variance of all ranks' batches.
 
     The batches may differ in size, and masked positions do not count. It takes the arguments of
-    tf.keras.layers.BatchNormalization.
+    tf.keras.layers.BatchNormalization. Once Horovod is imported, Keras loads it without
+    `custom_objects`, also in place of the deprecated layer of this name in tf-keras.
     """
 
     def __init__(self, fused: bool | None = False, **kwargs: Any) -> None:

@@ -57,7 +57,7 @@ def _forget_checkpoint(optimizer):
 
 def broadcast_optimizer_state(optimizer, root_rank, model=None):
     """Gives all ranks the state and the options of the optimizer of rank `root_rank`. If that has loaded a checkpoint,
-    each rank goes on with its residuals from there. model: not needed."""
+    each rank goes on with its residuals from there. If it has no state yet, none is created. model: not needed."""
     if isinstance(optimizer, torch.optim.LBFGS):
         raise ValueError("broadcast_optimizer_state() cannot take an LBFGS optimizer: broadcast_object() can take its "
                          "state_dict()")

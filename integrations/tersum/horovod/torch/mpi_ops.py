@@ -55,7 +55,7 @@ def allreduce_async(tensor, average=None, name=None, op=None, prescale_factor=1.
 
 def allreduce_async_(tensor, average=None, name=None, op=None, prescale_factor=1.0, postscale_factor=1.0,
                      process_set=global_process_set):
-    """allreduce_async() in place."""
+    """allreduce_async() in place. A call that fails may leave anything in a GPU tensor."""
     return start_allreduce("allreduce", [tensor], [tensor], name, _operator(op, average),
                             (prescale_factor, postscale_factor), process_set, first, compressor="")
 

@@ -253,6 +253,18 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
     """An optimizer like the given one, whose step() uses the gradients of all ranks. They are combined while the backward
     pass is still running. Clipping and GradScaler work as with any optimizer.
 
+    Gradients may be bfloat16, complex or not contiguous. Closures work, and so do schedulers that were made for the
+    given optimizer. A parameter that no rank has used in a step gets no gradient in it.
+
+    If all ranks clear reduced gradients without step(), as in a GAN, error feedback undoes that reduction, so none of
+    it reaches the weights. If the program also updates the weights by hand, Tersum cannot tell whether it has used
+    those gradients, and the third such case raises RuntimeError.
+
+    Its statistics() returns this rank's totals of `steps`, `sent_bytes`, `dense_bytes` and `host_copy_bytes`.
+    `dense_bytes` is what an all-reduce in fp32 would have sent. `host_copy_bytes` is the size of the GPU gradients
+    that were reduced in host memory, without the copies for the network or for a compressor that has no GPU kernels.
+    An optimizer that combines several ranks by Adasum lacks the method.
+
     named_parameters: usually model.named_parameters().
     compression: Compression.none, .fp16, one of your own, or a compressor of Tersum, as
         Compression.spec("topk:ratio=0.01+ef"). TERSUM_COMPRESSOR takes the place of .none and .fp16.
