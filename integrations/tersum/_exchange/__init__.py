@@ -79,7 +79,9 @@ class GradientExchange:
         call("exchange_load", self._handle, state, len(state))
 
     def take_over(self, state):
-        """The same where ranks come and go: this process had another rank, or there were others. Before the first step."""
+        """The same where ranks come and go: this process had another rank, or there were others. Before the first step.
+
+        It refuses residuals that the ranks of a host share, with the reason "SharedResiduals"."""
         call("exchange_take_over", self._handle, state, len(state))
 
     def momentum(self, name):

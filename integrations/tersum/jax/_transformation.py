@@ -91,7 +91,23 @@ def average_gradients(
 
     Put it first in the chain, or after clipping if the compressor has error feedback. Under `jit`,
     each gradient leaves as soon as it exists. Create one for each optimizer state, outside `jit`,
-    because it owns the residuals of error feedback.
+    because it owns the residuals of error feedback. With those, an average also holds what earlier
+    steps have kept back, and clipping it would discard a part of that.
+
+    Leaves may be floats of 16 to 64 bits, complex numbers or None. Low-rank compressors see a leaf
+    with more than two axes as the matrix that is closest to a square.
+
+    A step with an overflow on any rank gives all ranks a result that is not finite, and changes no
+    residual. Inside optax.apply_if_finite() each rank would decide alone, so Tersum warns of that,
+    and raises an error once the ranks have skipped different steps. If you discard the result of
+    update() and call it with the previous state, the residuals go back too. That works only for the
+    last step, and statistics() counts it in `dropped_steps`.
+
+    Gradients that are scaled, cast or clipped by value still leave early. They leave together if
+    update() runs eagerly, or in a `jit` function or lax.cond() that lacks the backward pass. The
+    first layers have the highest priority, in the order of the program that makes the first step.
+    A compressor with state takes the order of the tree, so that any program can resume. On several
+    devices, XLA first gathers all gradients on the first one.
 
     compressor: a spec like "preset:lean". With None, TERSUM_COMPRESSOR applies, and without that
         nothing is compressed.
