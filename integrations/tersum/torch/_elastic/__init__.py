@@ -44,15 +44,23 @@ def elastic(
         else a free port.
     join: the addresses of one or more members. The default is TERSUM_ELASTIC_JOIN, or else
         TERSUM_ROOT. A process without any of these starts a new job. So does rank 0 of a launcher,
-        whose other ranks join that job.
+        whose other ranks join that job, and a process with TERSUM_RANK=0 and TERSUM_SIZE=1.
     state: further objects that joining ranks need, by name. Each must have state_dict() and
         load_state_dict().
     grace: a time in seconds. When half of the ranks have waited this long, a step or a sync round
         goes on without the others, whose gradients count later. With 0 it waits for all. It is not
-        available for members of several ranks.
+        available for members of several ranks. It does not apply to the last step of an epoch or
+        of job.steps(), nor to average() of sync().
     update: a function that does what the loop does after its backward pass, if that is more than
         stepping optimizers and schedulers. A rank calls it to replay the steps that it has missed,
-        except under sync().
+        except under sync(), whose replays also leave the objects of `state` as they are.
+
+    It needs TERSUM_SECRET, which tersum-run makes itself unless it has --listen. A single member
+    that is given no address needs none, and then admits nobody. If the process has several
+    GradScalers, name them in `state`, or pass the one in use to compress() as `scaler`.
+
+    On the result of compress() or sync(), state_dict() returns the job's state, and close() leaves
+    the job. With compress(follow=False), residuals follow a loss scale only if you pass `scaler`.
 
     Returns the Job. Raises ValueError if an argument is invalid, if the model is in a job already
     or uses DeepSpeed, FullyShardedDataParallel or tensor parallelism, or if an optimizer is a DeMo.

@@ -188,6 +188,12 @@ class Job:
         the first call resumes the call that the checkpoint interrupted, if any. After a SIGTERM the
         loop finishes its step, leaves the job and raises SystemExit.
 
+        A resumed call counts `epochs` from the start of the interrupted one. If that had ended, it
+        runs `epochs` further epochs. After a `break` before the backward pass, a checkpoint counts
+        the batch as not used. If an epoch's last step has fewer samples than there are ranks, some
+        members get no batch. In a member of several ranks, all get one or none does, so the last
+        batch may have one sample more than `batch_size`.
+
         dataset: a map-style dataset with len(), the same on all ranks.
         batch_size: the samples per rank and step. The last two batches of an epoch may be smaller.
         epochs: the number of epochs.
@@ -287,7 +293,11 @@ class Job:
         and random number generators. Call it before close(), which gives the residuals away.
 
         all_ranks: if True, the result has the state of all ranks, so one file is enough. All ranks
-            must then make the call.
+            must then make the call. Under a sync() with `delay`, a round in flight then takes up to
+            16 bytes for each parameter and member, in the file and in host memory.
+
+        Under compress(), it includes accumulated gradients that were already averaged, and batches
+        under no_sync() run again after the resume. Under sync(), it has no accumulated gradients.
 
         Raises RuntimeError if the gradients hold both an earlier average and batches under
         no_sync() that have not been averaged yet. Call it after the next update instead.
@@ -306,7 +316,14 @@ class Job:
 
         A rank that joins a running job gets that job's state instead. Raises ValueError if the
         state is damaged, is not a job's or has a newer format, and RuntimeError if this rank has
-        already joined.
+        already joined. All ranks of the member that starts the job must load the same step.
+
+        Under sync(), each member resumes from its own model only if the states of all saved members
+        are loaded, by as many members. Otherwise all take that of the member that starts the job.
+
+        If members have another number of ranks than the saved ones, load a sharded model with
+        torch.distributed.checkpoint. If they have more, the job's state lacks their entries, so
+        pass `planner=DefaultLoadPlanner(allow_partial_load=True)` to its load().
 
         Example:
 
