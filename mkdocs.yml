@@ -119,6 +119,11 @@ nav:
       - design/resources.md
       - design/methods.md
       - design/elastic.md
+      - design/parameter-server.md
+      - design/horovod.md
+      - design/networks.md
+      - design/trial.md
+      - design/planner.md
       - design/extending.md
       - design/adding-a-compressor.md
       - design/releasing.md
