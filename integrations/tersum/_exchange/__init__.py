@@ -75,7 +75,9 @@ class GradientExchange:
         return buffer.raw
 
     def load(self, state):
-        """Restores what save() gave on the same rank."""
+        """Restores what save() gave on the same rank.
+
+        If an earlier release saved it and the ranks lie differently on the hosts, the reason may be "SharedResiduals"."""
         call("exchange_load", self._handle, state, len(state))
 
     def take_over(self, state):

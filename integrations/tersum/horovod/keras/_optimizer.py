@@ -171,6 +171,7 @@ def load_model(
     .keras file that includes optimizers in the model's attributes, and those of a MultiOptimizer.
     A process set is found by its ranks, and a compressor class of your own becomes
     Compression.none. To train such a model on one rank alone, compile it with a plain optimizer.
+    A copy of an optimizer alone stays distributed.
 
     custom_optimizers: the classes of your own optimizers.
     compression: by default, the one with which the model was saved.
