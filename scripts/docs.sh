@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Builds the manual into build/site, checks the site, and runs the guide's code. The last line counts the checks.
+# Builds the manual into build/site, checks its site, length and words, and runs the guide's code. The last line counts the checks.
 # That needs the release build and its Python (see scripts/test.sh). Arguments are for the guide's pytest.
 #
-#   scripts/docs.sh --site    only builds and checks the site, which needs Python 3.10 and Doxygen, and no build
+#   scripts/docs.sh --site    all but the guide's code, which needs Python 3.10 and Doxygen, and no build
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
@@ -25,7 +25,19 @@ if ! cmp -s docs/site/requirements.txt "$tools/requirements.txt"; then
   cp docs/site/requirements.txt "$tools"
 fi
 NO_MKDOCS_2_WARNING=1 "$tools/bin/mkdocs" build || fail "the site has warnings or errors"
-passed=1 failed=0
+
+manual=(docs/index.md docs/guide/*.md docs/reference/*.md)
+most_words=40000
+words=$(cat "${manual[@]}" | LC_ALL=C.UTF-8 wc -w)
+((words <= most_words)) ||
+  fail "index, guide and reference have $words words, and may have $most_words: move mechanisms to docs/design"
+echo "Index, guide and reference have $words of at most $most_words words"
+
+diary='no longer|any ?more|used to|formerly|previously|(is|are|has|have) now|since (version |release )?[0-9]+\.[0-9]'
+if grep -nowiE "($diary)" "${manual[@]}" README.md CHANGELOG.md; then
+  fail "these lines tell a history: say what holds today"
+fi
+passed=3 failed=0
 
 # check PYTHON ARGUMENT...: runs pytest, and adds its counts up.
 check() {
