@@ -47,7 +47,7 @@ FOR_NCCL = (
 )
 PARTS = """
     compressors horovod keras choices lora replicas hooks probes llm loss large profile first
-    overlap trainer kernels train check tests gpt2
+    overlap trainer kernels train check tests
 """.split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
 RATES = "10gbit", "25gbit", "none"
@@ -382,7 +382,6 @@ def main() -> int:
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: a trial")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="these parts")
     options = parser.parse_args()
-    options.only = ["hooks" if part == "gpt2" else part for part in options.only]  # its old name
     # Tersum's programs refuse TERSUM_* names that are no settings.
     folder = Path(os.environ.pop("TERSUM_GPU_BUILD", ROOT / "build/gpu")).resolve()
     paths = [str(folder / "python"), os.environ.get("PYTHONPATH", "")]

@@ -4,19 +4,26 @@ include(CMakePackageConfigHelpers)
 set(package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/tersum)
 
 set_target_properties(tersum_include PROPERTIES EXPORT_NAME include)
-install(TARGETS tersum tersum_include EXPORT tersumTargets LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
+if(SKBUILD)  # A wheel cannot hold links, so its libtersum.so is a linker script that names the library.
+  set(namelink NAMELINK_SKIP)
+  file(GENERATE OUTPUT ${PROJECT_BINARY_DIR}/for_install/libtersum.so CONTENT "INPUT($<TARGET_SONAME_FILE_NAME:tersum>)\n")
+  install(FILES ${PROJECT_BINARY_DIR}/for_install/libtersum.so DESTINATION ${CMAKE_INSTALL_LIBDIR})
+endif()
+install(TARGETS tersum tersum_include EXPORT tersumTargets LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} ${namelink})
 install(TARGETS tersum_tensorflow LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
 install(EXPORT tersumTargets NAMESPACE tersum:: DESTINATION ${package_dir})
 install(DIRECTORY ${PROJECT_SOURCE_DIR}/include/tersum DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}
   FILES_MATCHING PATTERN "*.hpp" PATTERN "*.h")
 
+# The build folder has the package files too, beside its library.
+set(built_package ${PROJECT_BINARY_DIR}/src/cmake/tersum)
+export(EXPORT tersumTargets NAMESPACE tersum:: FILE ${built_package}/tersumTargets.cmake)
 configure_package_config_file(${PROJECT_SOURCE_DIR}/cmake/tersumConfig.cmake.in
-  ${PROJECT_BINARY_DIR}/tersumConfig.cmake INSTALL_DESTINATION ${package_dir}
+  ${built_package}/tersumConfig.cmake INSTALL_DESTINATION ${package_dir}
   NO_SET_AND_CHECK_MACRO)
-# Programs that were written for an earlier version compile as they are.
-write_basic_package_version_file(${PROJECT_BINARY_DIR}/tersumConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
-install(FILES ${PROJECT_BINARY_DIR}/tersumConfig.cmake ${PROJECT_BINARY_DIR}/tersumConfigVersion.cmake
-  DESTINATION ${package_dir})
+# Sources compile against later releases of the same major version. Binaries must be built again: see src/CMakeLists.txt.
+write_basic_package_version_file(${built_package}/tersumConfigVersion.cmake COMPATIBILITY SameMajorVersion)
+install(FILES ${built_package}/tersumConfig.cmake ${built_package}/tersumConfigVersion.cmake DESTINATION ${package_dir})
 
 # tersum.pc finds the prefix from its own place.
 set(pkgconfig_dir ${CMAKE_INSTALL_LIBDIR}/pkgconfig)
@@ -82,12 +89,9 @@ else()
   configure_file(${CMAKE_CURRENT_LIST_DIR}/tersum-check.in ${PROJECT_BINARY_DIR}/for_install/tersum-check @ONLY)
   install(PROGRAMS ${PROJECT_BINARY_DIR}/for_install/tersum-check DESTINATION ${CMAKE_INSTALL_BINDIR})
 endif()
-if(SKBUILD)  # a wheel cannot hold links: one file, without a version in its name
-  set_property(TARGET tersum PROPERTY VERSION)
-  set_property(TARGET tersum PROPERTY SOVERSION)
-endif()
 
 # The same package in the build folder, as links, for tests and for work on it: PYTHONPATH=build/release/python.
+# With include/ and lib/ it is also the prefix that the build's tersum-info prints.
 set(package ${PROJECT_BINARY_DIR}/python/tersum)
 file(GLOB links ${package}/*)
 foreach(link IN LISTS links)
@@ -106,5 +110,9 @@ file(CREATE_LINK ${PROJECT_BINARY_DIR}/src ${package}/lib SYMBOLIC)
 file(CREATE_LINK ${PROJECT_SOURCE_DIR}/integrations/tersum_auto ${package}_auto SYMBOLIC)
 # The build folder also has what the distribution tersum-horovod installs.
 file(CREATE_LINK ${PROJECT_SOURCE_DIR}/integrations/tersum_horovod/horovod ${PROJECT_BINARY_DIR}/python/horovod SYMBOLIC)
+set(TERSUM_PC_PREFIX ${package})
+set(TERSUM_PC_LIBDIR "\${prefix}/lib")
+set(TERSUM_PC_INCLUDEDIR "\${prefix}/include")
+configure_file(${PROJECT_SOURCE_DIR}/cmake/tersum.pc.in ${PROJECT_BINARY_DIR}/src/pkgconfig/tersum.pc @ONLY)
 configure_file(${CMAKE_CURRENT_LIST_DIR}/horovodrun.in ${PROJECT_BINARY_DIR}/src/tools/horovodrun @ONLY
   FILE_PERMISSIONS OWNER_READ OWNER_WRITE OWNER_EXECUTE GROUP_READ GROUP_EXECUTE WORLD_READ WORLD_EXECUTE)

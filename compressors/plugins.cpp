@@ -40,25 +40,54 @@ class LoadInProgress {
   LoadInProgress& operator=(const LoadInProgress&) = delete;
 };
 
+std::string release_of(std::uint32_t major_version, std::uint32_t minor_version) {
+  return "Tersum " + std::to_string(major_version) + "." + std::to_string(minor_version);
+}
+
+std::string own_release() {
+  return release_of(TERSUM_VERSION_MAJOR, TERSUM_VERSION_MINOR);
+}
+
 void* open_library(const std::string& file) {
   const bool is_path = file.find('/') != std::string::npos;
   const std::string path = !is_path && ::access(file.c_str(), F_OK) == 0 ? "./" + file : file;
   if (void* const library = ::dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL)) return library;
   std::string cause = ::dlerror();  // NOLINT(concurrency-mt-unsafe): glibc keeps it for each thread
   if (cause.starts_with(path + ": ")) cause.erase(0, path.size() + 2);
-  std::string remedy = "Each host needs this library, built against this version of Tersum";
+  std::string remedy = "Each host needs this library, built against " + own_release();
   if (cause.find("undefined symbol") != std::string::npos) remedy += " and linked with -ltersum";
-  throw Error(Code::InvalidArgument, "cannot load " + file + ": " + cause + ". " + remedy);
+  throw Error(Code::InvalidArgument, "cannot load " + file + ": " + cause + ". " + remedy +
+                                         ". If it is of another release, build it again");
 }
 
-/// Returns what went wrong, or "".
-std::string call_entry_point(void* library) {
+/// Returns why the library would misread this one's types, or "". The loader cannot tell, since a
+/// plug-in that is wholly inline needs no symbol of libtersum.
+std::string misfit_of(void* library) {
+  const std::string remedy = ": build it again against " + own_release();
+  auto* const ask = reinterpret_cast<void (*)(BuiltFor*)>(::dlsym(library, "tersum_built_for"));
+  if (ask == nullptr)
+    return "it was built against Tersum 1 or older, or hides the symbol tersum_built_for" + remedy;
+  BuiltFor its{};
+  ask(&its);
+  if (its.major_version != TERSUM_VERSION_MAJOR || its.minor_version != TERSUM_VERSION_MINOR)
+    return "it was built against " + release_of(its.major_version, its.minor_version) + remedy;
+  if (its.string_bytes != sizeof(std::string) || its.vector_bytes != sizeof(std::vector<std::byte>))
+    return "its C++ standard library has other layouts than Tersum's" + remedy +
+           ", with the same library and without -D_GLIBCXX_USE_CXX11_ABI=0 or -D_GLIBCXX_DEBUG";
+  return {};
+}
+
+/// Adds the methods of a library that has just been opened. Returns what went wrong, or "".
+/// `has_registered`: its static constructors have called register_compressor().
+std::string add_methods(void* library, bool has_registered) {
+  if (has_registered) return misfit_of(library);
   using EntryPoint = void(void (*)(CompressorEntry));
   auto* const entry_point = reinterpret_cast<EntryPoint*>(::dlsym(library, "tersum_compressors"));
   if (entry_point == nullptr) {
     return "it has no function extern \"C\" void tersum_compressors(void "
-           "(*add)(tersum::CompressorEntry))";
+           "(*add)(tersum::CompressorEntry)). If it is of another release, build it again";
   }
+  if (std::string misfit = misfit_of(library); !misfit.empty()) return misfit;
   try {
     entry_point(register_compressor);
   } catch (const Error& error) {
@@ -91,9 +120,7 @@ void load_plugin(const std::string& file) {
   const std::size_t methods_before = compressor_entries().size();
   void* const library = open_library(file);
   const auto [known, is_new] = all.problem_of_library.try_emplace(library);
-  // A library whose static constructors call register_compressor() needs no entry point.
-  if (is_new && compressor_entries().size() == methods_before)
-    known->second = call_entry_point(library);
+  if (is_new) known->second = add_methods(library, compressor_entries().size() != methods_before);
   if (!known->second.empty())
     throw Error(Code::InvalidArgument, "cannot load " + file + ": " + known->second);
   const std::vector<CompressorEntry> entries = compressor_entries();

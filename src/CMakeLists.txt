@@ -1,6 +1,6 @@
 # The runtime that joins the rooms, and the library that users link.
 file(GLOB_RECURSE runtime_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*.cpp)
-list(FILTER runtime_sources EXCLUDE REGEX "/src/(tools|device)/|/unversioned_programs.cpp$")
+list(FILTER runtime_sources EXCLUDE REGEX "/src/(tools|device)/")
 
 add_library(tersum_runtime STATIC ${runtime_sources})
 tersum_control_code(tersum_runtime)
@@ -37,7 +37,7 @@ target_compile_definitions(tersum_runtime PRIVATE TERSUM_BUILD_TYPE="${CMAKE_BUI
   TERSUM_SANITIZE="${TERSUM_SANITIZE}")
 
 # libtersum: everything in one shared library; only include/tersum is visible to users.
-add_library(tersum SHARED api/unversioned_programs.cpp $<TARGET_OBJECTS:tersum_runtime>
+add_library(tersum SHARED $<TARGET_OBJECTS:tersum_runtime>
   $<TARGET_OBJECTS:tersum_compressors> $<TARGET_OBJECTS:tersum_scheduler>
   $<TARGET_OBJECTS:tersum_transport>)
 if(TARGET tersum_cuda)
@@ -52,13 +52,16 @@ if(TARGET tersum_cuda)  # inside, so that users need no CUDA; the driver is foun
   list(APPEND private_libraries $<TARGET_LINKER_FILE:CUDA::cudart_static>)
 endif()
 target_link_libraries(tersum PUBLIC tersum_include PRIVATE ${private_libraries} Threads::Threads ${CMAKE_DL_LIBS} rt)
+# Layouts and functions may change with each minor release. So the soname and the symbol version name it, and the loader
+# refuses a program that was built against another one.
+set(release ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR})
+set(version_script ${CMAKE_CURRENT_BINARY_DIR}/tersum.map)
+configure_file(tersum.map ${version_script} @ONLY)
+set_target_properties(tersum PROPERTIES SOVERSION ${release} LINK_DEPENDS ${version_script})
 # What else is inside (parts of spdlog, say) must not meet a user's own version of it.
-target_link_options(tersum PRIVATE LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
+target_link_options(tersum PRIVATE LINKER:--version-script=${version_script})
 # Its threads run on after dlclose().
 target_link_options(tersum PRIVATE LINKER:-z,nodelete)
-# Programs that were linked before ask for libtersum.so.0, so the soname stays. tersum.map says what fits.
-set_target_properties(tersum PROPERTIES VERSION ${PROJECT_VERSION} SOVERSION 0
-  LINK_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/tersum.map)
 
 # The operator for TensorFlow. It links neither TensorFlow nor libtersum, and Python finds it beside the latter.
 file(GLOB operator_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/integrations/tersum/horovod/_operator/*.cpp)

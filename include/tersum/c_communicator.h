@@ -46,7 +46,7 @@ TERSUM_API int tersum_comm_split(tersum_comm_t* comm, int color, int key, tersum
 
 /** Settings of one call. Start from TERSUM_CALL_OPTIONS_INIT. */
 typedef struct tersum_call_options {
-  size_t size;        /**< sizeof(tersum_call_options_t): lets the struct grow */
+  size_t size;        /**< sizeof(tersum_call_options_t) */
   double pre_scale;   /**< factor of every input element (floating dtypes only); 0: none */
   double post_scale;  /**< factor of every result element (floating dtypes only); 0: none */
   int64_t timeout_ms; /**< deadline of this call in milliseconds; 0: TERSUM_TIMEOUT_MS */

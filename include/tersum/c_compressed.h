@@ -21,13 +21,6 @@ extern "C" {
 TERSUM_API int tersum_compressed_bytes(const char* compressor, size_t count, tersum_dtype_t dtype,
                                        size_t* bytes);
 
-/** Estimates the seconds for each element in which `hosts` hosts all-reduce gradients under the spec
- * `compressor`, as tersum-plan does. Each has a link of `bytes_per_second`. Unless `on_gpus`, the
- * time to compress counts too. The result is NaN if it depends on the gradients' shapes. It needs no
- * peer, and takes some milliseconds. */
-TERSUM_API int tersum_estimate_exchange(const char* compressor, int hosts, double bytes_per_second,
-                                        int on_gpus, double* seconds);
-
 /** An all-gather that remembers. DeltaGather in tersum/named_calls.hpp has the rules. */
 typedef struct tersum_delta tersum_delta_t;
 
@@ -51,34 +44,22 @@ typedef struct tersum_delta_statistics {
 
 /** All ranks call it; it blocks. keys[count] get their memory now: bytes[count] are the sizes of
  * their whole results. Both may be NULL if count is 0. `local_ranks`: the processes on this host that
- * keep such copies; 0: those of this job, or all that the launcher has started there. Give it back
- * with tersum_delta_destroy(). */
+ * keep such copies; 0: those of this job, or all that the launcher has started there.
+ * On a GPU, a call works through at most `round_bytes` of a share at a time. That can only lower
+ * the usual size, 0 leaves it, and the rank with the least decides.
+ * Give it back with tersum_delta_destroy(). */
 TERSUM_API int tersum_delta_create(tersum_comm_t* comm, const char* const* keys,
                                    const size_t* bytes, size_t count, int local_ranks,
+                                   tersum_delta_place_t place, size_t round_bytes,
                                    tersum_delta_t** delta);
 
-/** The same for any place. tersum_delta_create() takes TERSUM_DELTA_HOST. */
-TERSUM_API int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys,
-                                      const size_t* bytes, size_t count, int local_ranks,
-                                      tersum_delta_place_t place, tersum_delta_t** delta);
-
-/** The same with smaller buffers: on a GPU, a call works through at most `round_bytes` of a share at
- * a time. It can only lower that size, 0 leaves it, and the rank with the least decides. */
-TERSUM_API int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys,
-                                         const size_t* bytes, size_t count, int local_ranks,
-                                         tersum_delta_place_t place, size_t round_bytes,
-                                         tersum_delta_t** delta);
-
 /** Collects input[bytes] of all ranks in output[bytes * ranks]. Between hosts only travels what has
- * changed since the last call with this key. With `work` NULL it blocks. */
+ * changed since the last call with this key. With `work` NULL it blocks.
+ * Tensors on a GPU are ready behind all that is in `stream` (a cudaStream_t) now, and when the work
+ * is done, any stream may use the output. For host memory `stream` is NULL. */
 TERSUM_API int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input,
-                                       void* output, size_t bytes, tersum_work_t** work);
-
-/** The same for tensors on a GPU that are ready behind all that is in `stream` (a cudaStream_t) now.
- * When the work is done, any stream may use the output. */
-TERSUM_API int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key,
-                                             const void* input, void* output, size_t bytes,
-                                             void* stream, tersum_work_t** work);
+                                       void* output, size_t bytes, void* stream,
+                                       tersum_work_t** work);
 
 /** Lets each host keep at most `bytes` of copies. It can only lower that limit, and frees nothing.
  * Keys that do not fit then travel whole, without a warning. All ranks give the same number. */

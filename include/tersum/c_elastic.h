@@ -13,13 +13,13 @@ extern "C" {
 /** Averages gradients over whichever ranks are there. One thread at a time, but for
  * tersum_elastic_abort(). In every step:
  *   tersum_elastic_begin_step(job, &step);
- *   tersum_elastic_submit(job, 0, index, gradient);    for each gradient
- *   tersum_elastic_finish_step(job, &step);            if step.member_count > 0: the update */
+ *   tersum_elastic_submit(job, 0, index, gradient, NULL);    for each gradient
+ *   tersum_elastic_finish_step(job, &step);                  if step.member_count > 0: the update */
 typedef struct tersum_elastic tersum_elastic_t;
 
 /** How a process gets into the job. Start from zeros, and set `size`. Texts are copied. */
 typedef struct tersum_elastic_options {
-  size_t size;        /**< sizeof(tersum_elastic_options_t): lets the struct grow */
+  size_t size;        /**< sizeof(tersum_elastic_options_t) */
   const char* listen; /**< "host:port" of this process; NULL: a free port */
   const char* join;   /**< addresses of members, comma-separated; NULL: TERSUM_ROOT, or a new job */
   int min_ranks;      /**< with fewer the job waits for more; 0: 1 */
@@ -84,13 +84,10 @@ TERSUM_API int tersum_elastic_set_check(tersum_elastic_t* job, uint64_t hash);
 /** The next step to be finished waits for ranks that are slow or behind, too. */
 TERSUM_API int tersum_elastic_wait_for_all(tersum_elastic_t* job);
 
-/** Hands a gradient over, until the step is finished. Never blocks. */
+/** Hands a gradient over, until the step is finished. Never blocks. GPU memory is read once the
+ * present work of `stream` (a cudaStream_t) is done. For host memory `stream` is NULL. */
 TERSUM_API int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index,
-                                     void* data);
-
-/** The same for GPU memory, which is read once the present work of `stream` is done. */
-TERSUM_API int tersum_elastic_submit_on(tersum_elastic_t* job, size_t exchange, size_t index,
-                                        void* data, void* stream);
+                                     void* data, void* stream);
 
 /** In place of all submits: this rank has nothing for the step, and makes no update. */
 TERSUM_API int tersum_elastic_skip(tersum_elastic_t* job, size_t exchange);

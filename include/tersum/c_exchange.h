@@ -13,8 +13,8 @@ extern "C" {
  * one of a step commits by itself: nobody has to wait in between. */
 typedef struct tersum_exchange tersum_exchange_t;
 
-/** One gradient of the model. Start from zeros: later versions may have more fields. Texts are
- * copied. 0 and NULL mean: fp32, in host memory, compressed as the settings say. */
+/** One gradient of the model. Start from zeros. Texts are copied.
+ * 0 and NULL mean: fp32, in host memory, compressed as the settings say. */
 typedef struct tersum_gradient {
   const char* key;        /**< unique name: "conv1.weight" */
   size_t count;           /**< elements */
@@ -30,7 +30,7 @@ typedef struct tersum_gradient {
 /** Settings of one exchange. Start from TERSUM_EXCHANGE_OPTIONS_INIT. 0 and NULL mean: as the
  * communicator's settings say. */
 typedef struct tersum_exchange_options {
-  size_t size;                  /**< sizeof(tersum_exchange_options_t): lets the struct grow */
+  size_t size;                  /**< sizeof(tersum_exchange_options_t) */
   const char* compressor;       /**< TERSUM_COMPRESSOR */
   const char* compressor_rules; /**< TERSUM_COMPRESSOR_RULES */
   const char* policy;           /**< TERSUM_POLICY */

@@ -35,7 +35,7 @@ typedef struct tersum_named_tensor {
 
 /** A call. Start from zeros, and set what the call needs. */
 typedef struct tersum_named_call {
-  size_t size;      /**< sizeof(tersum_named_call_t): lets the struct grow */
+  size_t size;      /**< sizeof(tersum_named_call_t) */
   const char* name; /**< by which it meets the calls of other ranks */
   tersum_named_kind_t kind;
   const tersum_named_tensor_t* tensors; /**< tensors[count]: all or none of them are exchanged */

@@ -37,8 +37,7 @@ TERSUM_API int tersum_server_destroy(tersum_server_t* server);
 /** A worker's access to the values on all servers. Any thread may use it. */
 typedef struct tersum_parameters tersum_parameters_t;
 
-/** Some of a model's values: fp32 in host memory. Start from zeros: later versions may have more
- * fields. */
+/** Some of a model's values: fp32 in host memory. Start from zeros. */
 typedef struct tersum_parameter {
   const char* key;        /**< unique name: "conv1.weight" */
   size_t count;           /**< elements */
@@ -51,7 +50,7 @@ typedef struct tersum_parameter {
 
 /** How the servers work. Start from TERSUM_PARAMETER_OPTIONS_INIT. All workers give the same. */
 typedef struct tersum_parameter_options {
-  size_t size;           /**< sizeof(tersum_parameter_options_t): lets the struct grow */
+  size_t size;           /**< sizeof(tersum_parameter_options_t) */
   const char* optimizer; /**< "sgd:lr=0.1,momentum=0.9", "adam:lr=0.001" or "add"; NULL: "sgd" */
   uint64_t staleness;    /**< pushes that a worker may be ahead; 0: bulk-synchronous */
   const char* pull_compressor; /**< of what is pulled: "qint:bits=4"; NULL: none */

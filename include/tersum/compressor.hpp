@@ -17,6 +17,7 @@
 
 #include "tersum/error.hpp"
 #include "tersum/types.hpp"
+#include "tersum/version.hpp"
 
 namespace tersum {
 
@@ -219,4 +220,18 @@ struct PayloadHeader {
 };
 static_assert(sizeof(PayloadHeader) == 16);
 
+/// What the layouts of the types above depend on. This struct itself is the same in all releases.
+struct BuiltFor {
+  std::uint32_t major_version, minor_version;  ///< of Tersum's headers
+  std::uint32_t string_bytes, vector_bytes;    ///< They tell C++ standard libraries apart.
+};
+
 }  // namespace tersum
+
+/// Every plug-in exports this function, just by including this header. Tersum refuses a plug-in
+/// that lacks it, or whose answer differs from the library's own.
+extern "C" __attribute__((used, visibility("default"))) inline void tersum_built_for(
+    tersum::BuiltFor* answer) noexcept {
+  *answer = {TERSUM_VERSION_MAJOR, TERSUM_VERSION_MINOR, sizeof(std::string),
+             sizeof(std::vector<std::byte>)};
+}

@@ -128,9 +128,8 @@ class ElasticJob {
 
   /// Hands gradient `index` of an exchange over: data[count], as it was declared.
   /// Leave it alone until finish_step() has returned. Never waits for other ranks.
-  void submit(std::size_t exchange, std::size_t index, void* data);
-  /// The same for GPU memory, which is read once the present work of `stream` is done.
-  void submit(std::size_t exchange, std::size_t index, void* data, Stream stream);
+  /// GPU memory is read once the present work of `stream` is done.
+  void submit(std::size_t exchange, std::size_t index, void* data, Stream stream = {});
   /// In place of all submit(): this rank has nothing for the step, and makes no update. It gets
   /// the state of the others in the next begin_step().
   void skip(std::size_t exchange);

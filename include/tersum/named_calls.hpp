@@ -169,6 +169,7 @@ struct DeltaStatistics {
   std::uint64_t capacity_bytes = 0;    ///< what each host may keep; 0 inside one host
   std::uint64_t remembered_bytes = 0;  ///< what each host keeps
   std::uint64_t mended_pieces = 0;     ///< failed their hash here, and came again whole
+  std::uint64_t cpu_bytes = 0;  ///< weights, masks and differences that the CPU has passed over
 };
 
 /// An all-gather that remembers: between hosts only the bytes travel that have changed since the
@@ -195,15 +196,13 @@ class DeltaGather {
   /// same. Other keys get what is left. `local_ranks`: the processes on this host that keep such
   /// copies, in whatever group; they share the free memory. At least those of this job count.
   /// With 0, so do all that the launcher has started on this host.
+  ///
+  /// All ranks must agree on `place`; its GPU is the calling thread's current one. There a call
+  /// works through at most `round_bytes` of a share at a time. That can only lower the usual size,
+  /// 0 leaves it, and the rank with the least decides.
   explicit DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned = {},
-                       int local_ranks = 0);
-  /// The same for any place, on which all ranks must agree. It uses the calling thread's current GPU.
-  DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-              int local_ranks, DeltaPlace place);
-  /// The same with smaller buffers: on a GPU, a call works through at most `round_bytes` of a share
-  /// at a time. It can only lower that size, 0 leaves it, and the rank with the least decides.
-  DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-              int local_ranks, DeltaPlace place, std::size_t round_bytes);
+                       int local_ranks = 0, DeltaPlace place = DeltaPlace::Host,
+                       std::size_t round_bytes = 0);
 
   /// Collects input[bytes] of all ranks in output[bytes * ranks], both in the place's memory. The
   /// input is this rank's part of the output, or lies outside of it. Any thread; all ranks make the
@@ -211,15 +210,13 @@ class DeltaGather {
   ///
   /// Errors are those of a Communicator's calls; different keys are a Mismatch. A failed call
   /// leaves the input unchanged, and anything in the rest of the output.
-  Work all_gather(std::string_view key, const void* input, void* output, std::size_t bytes) const;
-  /// The same for tensors on a GPU that are ready behind all that is in `stream` now; the other form
-  /// takes the default stream. When the Work is done, any stream may use the output.
+  ///
+  /// Tensors on a GPU are ready behind all that is in `stream` now. When the Work is done, any
+  /// stream may use the output.
   Work all_gather(std::string_view key, const void* input, void* output, std::size_t bytes,
-                  Stream stream) const;
+                  Stream stream = {}) const;
 
   DeltaStatistics statistics() const;
-  /// Returns the bytes of weights, masks and differences that this rank's CPU has passed over.
-  std::uint64_t cpu_bytes() const;
 
   const std::shared_ptr<DeltaMemory>& memory() const noexcept { return memory_; }
 

@@ -7,7 +7,7 @@
  *
  * Memory: the caller owns every handle and gives it back once, with the function that is named
  * where the handle is made. Texts are UTF-8, end with a zero and are copied. Counts are elements,
- * sizes are bytes.
+ * sizes are bytes. A struct's field `size` must be its sizeof, which the _INIT macros set.
  *
  *   tersum_comm_t* comm;
  *   if (tersum_connect(NULL, &comm) != TERSUM_OK) { fputs(tersum_last_error(), stderr); return 1; }

@@ -2,8 +2,8 @@
 #pragma once
 
 // The only place where it stands: CMakeLists.txt and pyproject.toml read these three lines.
-#define TERSUM_VERSION_MAJOR 1
-#define TERSUM_VERSION_MINOR 7
+#define TERSUM_VERSION_MAJOR 2
+#define TERSUM_VERSION_MINOR 0
 #define TERSUM_VERSION_PATCH 0
 
 namespace tersum {

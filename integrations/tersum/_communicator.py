@@ -293,7 +293,7 @@ class DeltaGather:
         keys = (ctypes.c_char_p * len(planned))(*(key.encode() for key in planned))
         sizes = (ctypes.c_size_t * len(planned))(*planned.values())
         handle = ctypes.c_void_p()
-        call("delta_create_sized", communicator.handle, keys, sizes, len(planned), local_ranks,
+        call("delta_create", communicator.handle, keys, sizes, len(planned), local_ranks,
              choose("place", place, _DELTA_PLACES), round_bytes, ctypes.byref(handle))
         self._handle, self.size = handle, communicator.size
         _open.add(self)
@@ -304,7 +304,7 @@ class DeltaGather:
         source, target, result = Communicator._pair(array, out, {"stream": stream})
         _same_count(source, target, self.size, 1)
         handle = ctypes.c_void_p()
-        call("delta_all_gather_after", self.handle, key.encode(), source.pointer, target.pointer,
+        call("delta_all_gather", self.handle, key.encode(), source.pointer, target.pointer,
              source.count * _ELEMENT_BYTES[source.dtype], stream, ctypes.byref(handle))
         work = Work(handle, result, (source, target))
         return work if async_op else work.wait()

@@ -293,11 +293,8 @@ _FUNCTIONS = """
     named_last_joined      pointer pointer
     named_sent_bytes       pointer pointer
     named_destroy          pointer
-    delta_create           pointer pointer pointer size int pointer
-    delta_create_in        pointer pointer pointer size int int pointer
-    delta_create_sized     pointer pointer pointer size int int size pointer
-    delta_all_gather       pointer text pointer pointer size pointer
-    delta_all_gather_after pointer text pointer pointer size pointer pointer
+    delta_create           pointer pointer pointer size int int size pointer
+    delta_all_gather       pointer text pointer pointer size pointer pointer
     delta_limit            pointer uint64
     delta_vote             pointer pointer size pointer size pointer int64 pointer pointer size pointer
     delta_get_statistics   pointer pointer
@@ -307,7 +304,6 @@ _FUNCTIONS = """
     rdma_was_used          pointer
     sizes_of               pointer pointer
     link_use               pointer pointer
-    estimate_exchange      text int real int pointer
     has_nvlink             int int pointer
     share_room             pointer int uint64 pointer
     share_create           size pointer pointer
@@ -350,7 +346,7 @@ _FUNCTIONS = """
     elastic_begin_step     pointer pointer
     elastic_set_check      pointer uint64
     elastic_wait_for_all   pointer
-    elastic_submit_on      pointer size size pointer pointer
+    elastic_submit         pointer size size pointer pointer
     elastic_skip           pointer size
     elastic_finish_step    pointer pointer
     elastic_finished_step  pointer pointer

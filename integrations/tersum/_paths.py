@@ -56,8 +56,11 @@ def prefix() -> Path:
 
 
 def library() -> Path:
-    """Returns the path of libtersum.so. Raises ImportError if Tersum is not installed."""
-    return _installation()[1]
+    """Returns the path of libtersum. Raises ImportError if Tersum is not installed."""
+    path = _installation()[1]
+    with path.open("rb") as file:  # pip installs a linker script in place of a link.
+        script = re.fullmatch(rb"INPUT\((.+)\)\n", file.read(64))
+    return path.with_name(script[1].decode()) if script else path
 
 
 def program(name: str) -> Path:

@@ -116,7 +116,7 @@ def set_search_paths(root: Path) -> None:
     loads the library gets an RPATH, so that LD_LIBRARY_PATH cannot give it another release's.
     """
     bundled = "$ORIGIN/../../tersum.libs"
-    for file in (root / "tersum/lib/libtersum.so", *root.glob("tersum/bin/*")):
+    for file in (only(root, "tersum/lib/libtersum.so.*"), *root.glob("tersum/bin/*")):
         if "libtersum.so" in run("patchelf", "--print-needed", file):
             run("patchelf", "--force-rpath", "--set-rpath", f"$ORIGIN/../lib:{bundled}", file)
         else:

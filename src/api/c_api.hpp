@@ -69,39 +69,17 @@ T& required(T* pointer, const char* name) {
   return *pointer;
 }
 
-/// A copy of a struct that the caller may have compiled with an older or newer header: fields that
-/// the caller does not know keep their defaults; fields that this library does not know must be
-/// zero. `first_bytes`: the size of the struct's first version.
+/// Returns the caller's struct. Error InvalidArgument unless its field `size` is its sizeof, which
+/// shows that it was initialised.
 template <class T>
-T versioned(const T& given, const T& defaults, std::size_t first_bytes, const char* name) {
-  if (given.size < first_bytes) {
+T& sized(T& given, const char* name) {
+  if (given.size != sizeof(T)) {
     throw Error(Code::InvalidArgument, std::string(name) + ".size is " +
-                                           std::to_string(given.size) + ", less than " +
-                                           std::to_string(first_bytes) +
+                                           std::to_string(given.size) + ", not " +
+                                           std::to_string(sizeof(T)) +
                                            ": start from the _INIT macro, or set it to sizeof");
   }
-  const auto* bytes = reinterpret_cast<const unsigned char*>(&given);
-  for (std::size_t i = sizeof(T); i < given.size; ++i) {
-    if (bytes[i] != 0) {
-      throw Error(Code::Unsupported,
-                  std::string(name) + " sets a field that this version of Tersum does not know");
-    }
-  }
-  T copy = defaults;
-  std::memcpy(&copy, &given, given.size < sizeof(T) ? given.size : sizeof(T));
-  return copy;
-}
-
-/// Fills a struct that the caller has made. Error InvalidArgument if result.size is less than that
-/// of this version. Fields that this library does not know stay as they are.
-template <class T>
-void copy_versioned(T values, T& result, const char* name) {
-  if (result.size < sizeof(T)) {
-    throw Error(Code::InvalidArgument, std::string(name) + ".size is " +
-                                           std::to_string(result.size) + ": set it to sizeof");
-  }
-  values.size = result.size;
-  result = values;
+  return given;
 }
 
 /// Sizes of the tensor `name`, from given.shape[given.dimensions].
@@ -115,7 +93,7 @@ std::vector<std::size_t> shape_of(const Given& given, const std::string& name) {
 /// What the caller has described, for the C++ interface. `options` may be null.
 std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size_t count);
 ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options);
-/// Error InvalidArgument if result.size is too small.
+/// Error InvalidArgument if result.size is wrong.
 void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t& result);
 
 /// Copies what was saved to buffer[capacity], if there is one, and says how long it is. Error

@@ -39,11 +39,7 @@ int tersum_checkpoint_get_info(const tersum_checkpoint_t* checkpoint,
                                tersum_checkpoint_info_t* info) {
   return guarded([&] {
     const tersum::Checkpoint& saved = required(checkpoint, "checkpoint").checkpoint;
-    auto& result = required(info, "info");
-    if (result.size < sizeof(result))
-      throw tersum::Error(tersum::Code::InvalidArgument,
-                          "info.size is " + std::to_string(result.size) +
-                              ": set it to sizeof(tersum_checkpoint_info_t)");
+    auto& result = sized(required(info, "info"), "info");
     result.step = saved.step();
     result.rank = saved.rank();
     result.ranks = saved.size();

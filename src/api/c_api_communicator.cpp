@@ -17,9 +17,7 @@ namespace {
 CallOptions options_of(const tersum_call_options_t* options) {
   CallOptions result;
   if (options == nullptr) return result;
-  const tersum_call_options_t defaults = TERSUM_CALL_OPTIONS_INIT;
-  const auto given =
-      versioned(*options, defaults, offsetof(tersum_call_options_t, stream_ordered), "options");
+  const auto& given = sized(*options, "options");
   const auto scale_of = [](double scale) { return scale != 0 ? scale : 1; };  // a struct of zeros
   result.pre_scale = scale_of(given.pre_scale);
   result.post_scale = scale_of(given.post_scale);

@@ -26,7 +26,7 @@ std::vector<std::byte> saved_state(const tersum_elastic_options_t& given) {
 }
 
 ElasticOptions elastic_options_of(const tersum_elastic_options_t& options) {
-  const auto given = versioned(options, {}, offsetof(tersum_elastic_options_t, write), "options");
+  const auto& given = sized(options, "options");
   ElasticOptions result;
   if (given.listen != nullptr) result.listen = given.listen;
   if (given.join != nullptr) result.join = given.join;
@@ -119,12 +119,8 @@ int tersum_elastic_wait_for_all(tersum_elastic_t* job) {
   return guarded([&] { required(job, "job").job.wait_for_all(); });
 }
 
-int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index, void* data) {
-  return guarded([&] { required(job, "job").job.submit(exchange, index, data); });
-}
-
-int tersum_elastic_submit_on(tersum_elastic_t* job, size_t exchange, size_t index, void* data,
-                             void* stream) {
+int tersum_elastic_submit(tersum_elastic_t* job, size_t exchange, size_t index, void* data,
+                          void* stream) {
   return guarded([&] { required(job, "job").job.submit(exchange, index, data, {stream}); });
 }
 

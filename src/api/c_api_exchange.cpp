@@ -19,9 +19,7 @@ std::optional<std::size_t> number_or_none(std::size_t number) {
 
 ExchangeOptions exchange_options_of(const tersum_exchange_options_t* options) {
   const tersum_exchange_options_t defaults = TERSUM_EXCHANGE_OPTIONS_INIT;
-  constexpr std::size_t kFirst = offsetof(tersum_exchange_options_t, in_place);
-  const auto given =
-      options != nullptr ? versioned(*options, defaults, kFirst, "options") : defaults;
+  const auto& given = options != nullptr ? sized(*options, "options") : defaults;
   ExchangeOptions result;
   result.compressor = text_or_none(given.compressor);
   result.compressor_rules = text_or_none(given.compressor_rules);
@@ -69,16 +67,13 @@ std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size
 }
 
 void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t& result) {
-  if (result.size < offsetof(tersum_exchange_statistics_t, link_sent_bytes)) {
-    throw Error(Code::InvalidArgument, "statistics.size is " + std::to_string(result.size) +
-                                           ": set it to sizeof(tersum_exchange_statistics_t)");
-  }
+  sized(result, "statistics");
   result.steps = now.steps;
   result.sent_bytes = now.sent_bytes;
   result.dense_bytes = now.dense_bytes;
   result.slices = now.slices;
   result.overdrawn_slices = now.overdrawn_slices;
-  if (result.size >= sizeof(result)) result.link_sent_bytes = now.link_sent_bytes;
+  result.link_sent_bytes = now.link_sent_bytes;
 }
 
 namespace {

@@ -22,8 +22,7 @@ static_assert(TERSUM_NAMED_ALL_REDUCE == static_cast<int>(NamedKind::AllReduce) 
               TERSUM_NAMED_BARRIER == static_cast<int>(NamedKind::Barrier));
 
 NamedCall call_of(const tersum_named_call_t& given, std::size_t ranks) {
-  const auto call =
-      versioned(given, tersum_named_call_t{}, offsetof(tersum_named_call_t, compressor), "call");
+  const auto& call = sized(given, "call");
   if (call.kind < 0 || call.kind > TERSUM_NAMED_BARRIER)
     throw Error(Code::InvalidArgument, "unknown kind " + std::to_string(call.kind));
   NamedCall result;

@@ -27,8 +27,7 @@ Config settings_of(const tersum_config_t* config) {
 ParameterOptions options_of(const tersum_parameter_options_t* options) {
   ParameterOptions result;
   if (options == nullptr) return result;
-  const tersum_parameter_options_t defaults = TERSUM_PARAMETER_OPTIONS_INIT;
-  const auto given = versioned(*options, defaults, sizeof(tersum_parameter_options_t), "options");
+  const auto& given = sized(*options, "options");
   if (given.optimizer != nullptr) result.optimizer = given.optimizer;
   result.staleness = given.staleness;
   if (given.pull_compressor != nullptr) result.pull_compressor = given.pull_compressor;

@@ -89,9 +89,10 @@ int tersum_host_id(int rank, const char** id) {
 int tersum_sizes_of(const tersum_load_t* load, tersum_sizes_t* sizes) {
   using namespace tersum::c_api;
   return guarded([&] {
-    auto& result = required(sizes, "sizes");
-    const auto given = versioned(required(load, "load"), {}, sizeof(tersum_load_t), "load");
-    copy_versioned(sizes_of_load(given), result, "sizes");
+    const auto& given = sized(required(load, "load"), "load");
+    auto& result = sized(required(sizes, "sizes"), "sizes");
+    result = sizes_of_load(given);
+    result.size = sizeof(result);
   });
 }
 

@@ -113,11 +113,7 @@ int tersum_sync_load(tersum_sync_t* sync, const void* data, size_t bytes) {
 
 int tersum_sync_get_statistics(const tersum_sync_t* sync, tersum_sync_statistics_t* statistics) {
   return with_sync(sync, [&](const ModelSync& model) {
-    auto& result = required(statistics, "statistics");
-    if (result.size < sizeof(result))
-      throw tersum::Error(tersum::Code::InvalidArgument,
-                          "statistics.size is " + std::to_string(result.size) +
-                              ": set it to sizeof(tersum_sync_statistics_t)");
+    auto& result = sized(required(statistics, "statistics"), "statistics");
     const tersum::SyncStatistics now = model.statistics();
     result.steps = now.steps;
     result.meetings = now.meetings;

@@ -147,14 +147,6 @@ const CommunicatorState& delta_state(const Communicator& communicator) {
 }  // namespace
 
 DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-                         int local_ranks)
-    : DeltaGather(communicator, planned, local_ranks, DeltaPlace::Host) {}
-
-DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
-                         int local_ranks, DeltaPlace place)
-    : DeltaGather(communicator, planned, local_ranks, place, 0) {}
-
-DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<DeltaKey>& planned,
                          int local_ranks, DeltaPlace place, std::size_t round_bytes) try
     : communicator_(Communicator(communicator.state()).split(0)) {
   const CommunicatorState& state = *communicator_.state();
@@ -183,11 +175,6 @@ DeltaGather::DeltaGather(const Communicator& communicator, const std::vector<Del
                 planned);
 } catch (...) {
   rethrow_as_error("DeltaGather");
-}
-
-Work DeltaGather::all_gather(std::string_view key, const void* input, void* output,
-                             std::size_t bytes) const {
-  return all_gather(key, input, output, bytes, Stream{});
 }
 
 Work DeltaGather::all_gather(std::string_view key, const void* input, void* output,
@@ -227,27 +214,11 @@ DeltaStatistics DeltaGather::statistics() const {
   return now;
 }
 
-std::uint64_t DeltaGather::cpu_bytes() const {
-  delta_state(communicator_);
-  return memory_->cpu_bytes();
-}
-
 }  // namespace tersum
 
 int tersum_delta_create(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
-                        size_t count, int local_ranks, tersum_delta_t** delta) {
-  return tersum_delta_create_in(comm, keys, bytes, count, local_ranks, TERSUM_DELTA_HOST, delta);
-}
-
-int tersum_delta_create_in(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
-                           size_t count, int local_ranks, tersum_delta_place_t place,
-                           tersum_delta_t** delta) {
-  return tersum_delta_create_sized(comm, keys, bytes, count, local_ranks, place, 0, delta);
-}
-
-int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys, const size_t* bytes,
-                              size_t count, int local_ranks, tersum_delta_place_t place,
-                              size_t round_bytes, tersum_delta_t** delta) {
+                        size_t count, int local_ranks, tersum_delta_place_t place,
+                        size_t round_bytes, tersum_delta_t** delta) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto& result = required(delta, "delta");
@@ -263,12 +234,7 @@ int tersum_delta_create_sized(tersum_comm_t* comm, const char* const* keys, cons
 }
 
 int tersum_delta_all_gather(tersum_delta_t* delta, const char* key, const void* input, void* output,
-                            size_t bytes, tersum_work_t** work) {
-  return tersum_delta_all_gather_after(delta, key, input, output, bytes, nullptr, work);
-}
-
-int tersum_delta_all_gather_after(tersum_delta_t* delta, const char* key, const void* input,
-                                  void* output, size_t bytes, void* stream, tersum_work_t** work) {
+                            size_t bytes, void* stream, tersum_work_t** work) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
     auto handle = std::make_unique<tersum_work>();  // before the call: afterwards nothing may fail
@@ -317,29 +283,21 @@ int tersum_delta_get_statistics(const tersum_delta_t* delta,
                                 tersum_delta_statistics_t* statistics) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
-    auto& result = required(statistics, "statistics");
-    const tersum::DeltaGather& gather = required(delta, "delta").gather;
-    const tersum::DeltaStatistics now = gather.statistics();
-    if (result.size < offsetof(tersum_delta_statistics_t, cpu_bytes))
-      throw tersum::Error(tersum::Code::InvalidArgument,
-                          "statistics.size is " + std::to_string(result.size) +
-                              ": set it to sizeof(tersum_delta_statistics_t)");
-    const tersum_delta_statistics_t all{
-        result.size,          now.sent_bytes,    now.link_sent_bytes, now.capacity_bytes,
-        now.remembered_bytes, now.mended_pieces, gather.cpu_bytes()};
-    std::memcpy(&result, &all, std::min(result.size, sizeof(all)));  // older programs have less
+    auto& result = tersum::c_api::sized(required(statistics, "statistics"), "statistics");
+    const tersum::DeltaStatistics now = required(delta, "delta").gather.statistics();
+    result = {result.size,          now.sent_bytes,    now.link_sent_bytes, now.capacity_bytes,
+              now.remembered_bytes, now.mended_pieces, now.cpu_bytes};
   });
 }
 
 int tersum_delta_get_rounds(const tersum_delta_t* delta, tersum_delta_rounds_t* rounds) {
   using tersum::c_api::required;
   return tersum::c_api::guarded([&] {
-    auto& result = required(rounds, "rounds");
+    auto& result = tersum::c_api::sized(required(rounds, "rounds"), "rounds");
     const auto& own = required(delta, "delta");
     const std::uint64_t round_bytes = own.gather.memory()->site().sizes().round_bytes;
     const std::lock_guard lock(own.mutex);
-    tersum::c_api::copy_versioned<tersum_delta_rounds_t>(
-        {0, round_bytes, own.largest_call_bytes, own.most_calls}, result, "rounds");
+    result = {result.size, round_bytes, own.largest_call_bytes, own.most_calls};
   });
 }
 

@@ -39,9 +39,6 @@ void ElasticJob::set_check(std::uint64_t hash) {
 void ElasticJob::wait_for_all() {
   job_->wait_for_all();
 }
-void ElasticJob::submit(std::size_t exchange, std::size_t index, void* data) {
-  job_->submit(exchange, index, data, {});
-}
 void ElasticJob::submit(std::size_t exchange, std::size_t index, void* data, Stream stream) {
   job_->submit(exchange, index, data, stream);
 }

@@ -130,7 +130,10 @@ void DeltaMemory::note_mended(const std::string& key, int owner, std::size_t pie
 }
 
 DeltaStatistics DeltaMemory::statistics() const noexcept {
-  return {.capacity_bytes = capacity_, .remembered_bytes = remembered_, .mended_pieces = mended_};
+  return {.capacity_bytes = capacity_,
+          .remembered_bytes = remembered_,
+          .mended_pieces = mended_,
+          .cpu_bytes = cpu_bytes_};
 }
 
 }  // namespace tersum

@@ -84,7 +84,6 @@ class DeltaMemory : public std::enable_shared_from_this<DeltaMemory> {
 
   /// All but the bytes that were sent.
   DeltaStatistics statistics() const noexcept;
-  std::uint64_t cpu_bytes() const noexcept { return cpu_bytes_; }
 
  private:
   struct Entry {

@@ -224,7 +224,8 @@ void SyncState::load(std::span<const std::byte> bytes) {
   sync::Reader from(bytes);
   const auto text = from.get();
   const std::string saved(reinterpret_cast<const char*>(text.data()), text.size());
-  SyncPlan earlier = plan();  // Before 1.1.0, compressed local SGD with a delay had no carry.
+  // A stored state of compressed local SGD with a delay may have no carry.
+  SyncPlan earlier = plan();
   earlier.carry = false;
   if (saved != sync::describe(plan()) && saved != sync::describe(earlier))
     throw Error(Code::InvalidArgument,

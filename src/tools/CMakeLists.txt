@@ -12,7 +12,8 @@ set(has_cuda 0)
 if(TARGET tersum_cuda)
   set(has_cuda 1)
 endif()
-target_compile_definitions(tersum-info PRIVATE
+cmake_path(RELATIVE_PATH CMAKE_INSTALL_PREFIX BASE_DIRECTORY ${CMAKE_INSTALL_FULL_BINDIR} OUTPUT_VARIABLE prefix_from_bin)
+target_compile_definitions(tersum-info PRIVATE TERSUM_PREFIX_FROM_BIN="${prefix_from_bin}"
   TERSUM_BUILD_COMPILER="${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION}"
   TERSUM_BUILD_TYPE="${CMAKE_BUILD_TYPE}" TERSUM_BUILD_FLAGS="${build_flags}"
   TERSUM_BUILD_SANITIZER="${TERSUM_SANITIZE}" TERSUM_BUILD_CUDA=${has_cuda})

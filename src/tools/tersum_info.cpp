@@ -5,6 +5,7 @@
 #include <CLI/CLI.hpp>
 #include <cstdio>
 #include <exception>
+#include <filesystem>
 #include <nlohmann/json.hpp>
 #include <set>
 #include <string>
@@ -395,19 +396,37 @@ void print_markdown(const ordered_json& info) {
   print("<!-- compressors:end -->\n");
 }
 
+/// Returns the folder that has this installation's headers, library and package files. In a build
+/// folder that is the Python package, whose lib/ is a link to the folder above this program's.
+std::filesystem::path own_prefix() {
+  namespace fs = std::filesystem;
+  const fs::path folder = fs::read_symlink("/proc/self/exe").parent_path();
+  const fs::path of_build = folder / "../../python/tersum";
+  std::error_code absent;
+  const bool is_build = fs::equivalent(of_build / "lib/tools", folder, absent);
+  return fs::canonical(is_build ? of_build : folder / TERSUM_PREFIX_FROM_BIN);
+}
+
 /// The exit code, but for output that could not be written.
 int run(int argc, char** argv) {
   bool as_json = false;
   bool as_markdown = false;
+  bool only_prefix = false;
   CLI::App app("Shows this build of Tersum, what the machine offers, and every setting.");
   auto* json_flag = app.add_flag("--json", as_json, "Print one JSON document");
   app.add_flag("--markdown", as_markdown, "Print the tables of settings and compressors")
       ->excludes(json_flag);
+  app.add_flag("--prefix", only_prefix, "Print only the folder for CMAKE_PREFIX_PATH")
+      ->excludes("--json", "--markdown");
   app.footer(
       "Exit status: 0; 1 if a TERSUM_* variable is wrong (everything else is still shown) or the\n"
       "output cannot be written.");
   CLI11_PARSE(app, argc, argv);
   try {
+    if (only_prefix) {
+      std::printf("%s\n", own_prefix().c_str());
+      return 0;
+    }
     const tersum::SettingsEnvironment environment = tersum::read_settings_environment();
     tersum::Config config;
     std::vector<std::string> problems = tersum::apply_environment(environment, config);

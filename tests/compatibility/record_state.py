@@ -1,6 +1,6 @@
-"""Lets a release write its stored formats, and keeps them in stored/COMMIT.zip.
+"""Lets a release write its stored formats, and keeps them in stored/RELEASE.zip.
 
-usage: record_state.py COMMIT CHECKOUT LIBRARY_FOLDER
+usage: record_state.py RELEASE CHECKOUT LIBRARY_FOLDER
 
 The library must be built from CHECKOUT. If that release has parameter servers, its Python package
 must be on PYTHONPATH. Today's tersum-run starts the ranks.
@@ -37,12 +37,12 @@ def record(checkout, library, work, kept):
         shutil.copy(work / "server.next", kept)
 
 
-def main(commit, checkout, library):
+def main(release, checkout, library):
     with tempfile.TemporaryDirectory() as folder:
         work, kept = Path(folder), Path(folder, "kept")
         kept.mkdir()
         record(Path(checkout).resolve(), Path(library).resolve(), work, kept)
-        with zipfile.ZipFile(HERE / f"stored/{commit}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
+        with zipfile.ZipFile(HERE / f"stored/{release}.zip", "w", zipfile.ZIP_DEFLATED) as archive:
             for file in sorted(path for path in kept.rglob("*") if path.is_file()):
                 archive.write(file, file.relative_to(kept))
 

@@ -9,4 +9,4 @@ COMMIT = "23b371c"
 @pytest.mark.parametrize("job", [name for name, job in JOBS.items() if job.since == COMMIT])
 def test_it_goes_on_to_the_recorded_weights(job):
     (program,) = JOBS[job].programs()
-    check(COMMIT, job, program, resumes=True)
+    check(COMMIT, job, program)

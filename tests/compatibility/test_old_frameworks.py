@@ -2,7 +2,6 @@
 
 import importlib.util
 
-import interface
 import pytest
 from training_jobs import JOBS, cases, cases_left_alone, check
 
@@ -15,20 +14,13 @@ def need(*packages):
             pytest.skip(f"{package} is not installed")
 
 
-@pytest.mark.parametrize(("job", "program", "resumes"), cases(with_frameworks=True))
-def test_it_gives_the_recorded_weights(job, program, resumes):
+@pytest.mark.parametrize(("job", "program"), cases(with_frameworks=True))
+def test_it_goes_on_to_the_recorded_weights(job, program):
     need(*JOBS[job].needs)
-    check(JOBS[job].since, job, program, resumes)
+    check(JOBS[job].since, job, program)
 
 
 @pytest.mark.parametrize(("job", "program"), cases_left_alone(with_frameworks=True))
 def test_state_with_residuals_opens_in_a_job_that_is_left_alone(job, program):
     need(*JOBS[job].needs)
-    check(JOBS[job].since, job, program, resumes=True, is_left_alone=True)
-
-
-@pytest.mark.parametrize("commit", interface.recorded())
-@pytest.mark.parametrize("module", interface.ADAPTERS)
-def test_an_adapter_keeps_its_functions_classes_and_arguments(module, commit):
-    need(module.removeprefix("tersum."))
-    assert interface.broken_names(interface.recorded()[commit], [module]) == {}
+    check(JOBS[job].since, job, program, is_left_alone=True)

@@ -1,6 +1,6 @@
-"""Up to 1.6 a bias ended a bucket. What that release saved goes on in today's larger buckets.
+"""Checkpoints whose buckets ended at each bias go on in today's larger buckets.
 
-stored/biases/e172c16a.zip has what `programs/biases.cpp save` wrote with it, for each of HOSTS.
+stored/biases/e172c16a.zip has what `programs/biases.cpp save` wrote with 1.6, for each of HOSTS.
 """
 
 import zipfile
@@ -14,13 +14,11 @@ SLICES_THEN = 14
 
 
 @pytest.mark.parametrize("hosts", HOSTS)
-@pytest.mark.parametrize("mode", ["resume", "save"])
-def test_a_run_has_the_results_and_the_state_that_it_had_in_more_slices(tmp_path, mode, hosts):
+def test_a_run_has_the_results_and_the_state_that_it_had_in_more_slices(tmp_path, hosts):
     stored = tmp_path / "stored"
     with zipfile.ZipFile(HERE / "stored/biases/e172c16a.zip") as archive:
         archive.extractall(stored)
-    folder = stored if mode == "resume" else tmp_path
-    done = run(BIASES, mode, hosts, folder, ranks=len(hosts), cwd=tmp_path)
+    done = run(BIASES, "resume", hosts, stored, ranks=len(hosts), cwd=tmp_path)
     slices = [int(line.split()[-2]) for line in done.stdout.splitlines() if line.endswith("slices")]
     assert slices and max(slices) < SLICES_THEN
     for name in (f"{hosts}.{rank}.next" for rank in range(len(hosts))):

@@ -9,7 +9,7 @@ import pytest
 from compatibility_support import BUILD, HERE, SYNC_METHODS, run
 
 RELEASES = sorted(archive.stem for archive in (HERE / "stored").glob("*.zip"))
-WITH_SERVERS = ["0343c3a", "dbb41b2"]
+WITH_SERVERS = ["0343c3a", "dbb41b2", "2.0.0"]
 CHECKPOINTS = BUILD / "tests/compatibility/compatibility_checkpoints"
 MODEL_SYNC = BUILD / "tests/compatibility/compatibility_model_sync"
 SERVER = (sys.executable, HERE / "programs/server_state.py")

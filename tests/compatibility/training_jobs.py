@@ -1,8 +1,8 @@
 """Runs the programs of `trainings/`, many in one job.
 
-usage: training_jobs.py COMMIT [JOB...]     records them into stored/trainings/COMMIT.zip
+usage: training_jobs.py RELEASE [JOB...]     records them into stored/trainings/RELEASE.zip
 
-To record, that commit's package and tests/harness must be on PYTHONPATH.
+To record, that release's package and tests/harness must be on PYTHONPATH.
 The frameworks must be installed.
 """
 
@@ -38,7 +38,7 @@ class Job:
     hosts: str = "ab"
     backend: object = "gloo"
     needs: tuple = ()
-    saves: bool = True
+    is_exact: bool = True  # A resume gives the bits of an uninterrupted run.
     since: str = "f07fd35"  # the first archive that has it
 
     def programs(self):
@@ -72,8 +72,6 @@ JOBS = {
     "launcher": Job("launched", launcher={"TERSUM_COMPRESSOR": TOPK}),
     "launcher_overlap": Job("launched", ("rank_0_saves",), OVERLAP),
     "launcher_diloco": Job("launched", ("each_rank_saves",), DILOCO),
-    "elastic": Job("elastic", ("compressed",), backend=None, saves=False),
-    "elastic_sync": Job("elastic", ("diloco",), backend=None, saves=False),
     "adapters": Job("frameworks", hosts="aa", needs=FRAMEWORKS),
     "launcher_frameworks": Job(
         "frameworks", launcher={"TERSUM_COMPRESSOR": TOPK}, hosts="aa", needs=FRAMEWORKS
@@ -96,6 +94,10 @@ JOBS = {
     "auto_left_alone": _automatic(PICKLED, auto=LEAN, hosts="aa"),
     "auto_frameworks_lean": _in_frameworks(auto=LEAN),
     "auto_frameworks_residuals": _in_frameworks(auto=TOPK),
+    "in_optimizers": Job("in_optimizers", since="2.0.0"),
+    "mean_of_ranks": Job(
+        "in_optimizers", ("rank_0_saves",), hosts="abc", is_exact=False, since="2.0.0"
+    ),
 }
 # In these all-reduces of two hosts, the recorded releases encoded the sum, and today's does not.
 ENCODED_THEIR_SUMS = {
@@ -108,23 +110,18 @@ ENCODED_THEIR_SUMS = {
 
 
 def cases(with_frameworks):
-    """(job, program, whether it resumes). test_elastic_state.py has those of 23b371c."""
+    """(job, program). test_elastic_state.py has those of 23b371c."""
     return [
-        (name, program, resumes)
+        (name, program)
         for name, job in JOBS.items()
         if bool(job.needs) == with_frameworks and job.since != "23b371c"
         for program in job.programs()
-        for resumes in (False, True)[: 1 + job.saves]
     ]
 
 
 def cases_left_alone(with_frameworks):
     """(job, program) for the states with residuals that TERSUM_AUTO has saved."""
-    return [
-        (name, program)
-        for name, program, resumes in cases(with_frameworks)
-        if resumes and JOBS[name].auto == TOPK
-    ]
+    return [(name, program) for name, program in cases(with_frameworks) if JOBS[name].auto == TOPK]
 
 
 def _rank_main(rank, job, folder, resumes, old_numbers):
@@ -171,24 +168,24 @@ def run_job(job, folder, resumes, old_numbers):
 
 
 @functools.cache
-def _repeated(commit, name, resumes, is_left_alone):
+def _resumed(commit, name, is_left_alone):
     job = JOBS[name].on_one_host() if is_left_alone else JOBS[name]
     with tempfile.TemporaryDirectory() as folder:
         with zipfile.ZipFile(HERE / f"stored/trainings/{commit}.zip") as archive:
-            archive.extractall(folder, None if resumes else [f"{name}/weights.pt"])
+            archive.extractall(folder)
         recorded = torch.load(Path(folder, name, "plain.pt" if is_left_alone else "weights.pt"))
         try:
-            return run_job(job, Path(folder, name), resumes, {"follow": False}), recorded
+            return run_job(job, Path(folder, name), True, {"follow": False}), recorded
         except AssertionError as error:  # once is enough
             return dict.fromkeys(recorded, [str(error)]), recorded
 
 
-def check(commit, name, program, resumes, is_left_alone=False):
-    """Today's weights are the recorded ones. Lost state would move some by 0.01 or more.
+def check(commit, name, program, is_left_alone=False):
+    """It resumes, and ends with the recorded weights. Lost state would move some by 0.01 or more.
 
     is_left_alone: It resumes on one host, and must go on as the program did without Tersum.
     """
-    results, recorded = _repeated(commit, name, resumes, is_left_alone)
+    results, recorded = _resumed(commit, name, is_left_alone)
     errors = [result for result in results[program] if isinstance(result, str)]
     assert not errors, "\n".join(errors)
     if program not in ENCODED_THEIR_SUMS.get(name, ()):
@@ -198,7 +195,7 @@ def check(commit, name, program, resumes, is_left_alone=False):
     # would have other draws too, and the distance would be 1.7 times as large.
     for ours, theirs in zip(results[program], recorded[program]):
         assert torch.equal(ours, results[program][0])
-        assert (ours - theirs).norm() < (0.08 if resumes else 0.115) * theirs.norm()
+        assert (ours - theirs).norm() < 0.08 * theirs.norm()
 
 
 def _weights(job, folder, resumes):
@@ -213,9 +210,10 @@ def _weights(job, folder, resumes):
 
 def _record(job, folder):
     whole = _weights(job, folder, False)
-    if job.saves:
-        torch.testing.assert_close(_weights(job, folder, True), whole, rtol=0, atol=0)
-    torch.save(whole, folder / "weights.pt")
+    resumed = _weights(job, folder, True)
+    if job.is_exact:
+        torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+    torch.save(resumed, folder / "weights.pt")
     if job.auto == TOPK:
         plain = _weights(job.on_one_host(auto=""), folder, True)
         for program, weights in whole.items():

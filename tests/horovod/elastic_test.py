@@ -46,8 +46,10 @@ def train(folder):
 
 class Elastic(unittest.TestCase):
     def test_a_rank_is_replaced(self):
+        from tersum._paths import program
+
         with tempfile.TemporaryDirectory() as folder:
-            subprocess.run([sys.executable, "-m", "tersum.horovod.elastic_run", "-n", "2", "--delay", "0", "--", sys.executable,
+            subprocess.run([program("tersum-run"), "--elastic", "--horovod", "-n", "2", "--restart-delay", "0", "--", sys.executable,
                             __file__, folder], check=True, timeout=100, env={**os.environ, "TERSUM_COMPRESS_MIN_BYTES": "1"})
             sizes, equal = (Path(folder) / "seen").read_text().rsplit(" ", 1)
         self.assertEqual(equal, "True")

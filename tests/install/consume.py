@@ -129,9 +129,12 @@ def tools(options):
     """They run from where they are installed."""
     folder = options.prefix / options.bindir
     call([folder / "tersum-info"])
+    if call([folder / "tersum-info", "--prefix"]) != f"{options.prefix.resolve()}\n":
+        sys.exit(f"tersum-info does not print {options.prefix}")
     other = options.work / "other_release"  # Its library must not be taken for theirs.
     other.mkdir(exist_ok=True)
-    (other / "libtersum.so.0").write_text("This is no library.", encoding="utf-8")
+    soname = (options.prefix / options.libdir / "libtersum.so").resolve().name
+    (other / soname).write_text("This is no library.", encoding="utf-8")
     call([folder / "tersum-info"], LD_LIBRARY_PATH=f"{other}:{os.environ.get('LD_LIBRARY_PATH', '')}")
     call([folder / "tersum-plan", "--help"])
     call([folder / "tersum-server", "--help"])

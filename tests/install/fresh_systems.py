@@ -206,7 +206,8 @@ def checks_of_contents(wheel: Path, _: Path) -> Iterator[str]:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
         with_gpu_code = [name for name in names if b"\0.nv_fatbin\0" in archive.read(name)]
-        expect(set(with_gpu_code) <= {"tersum/lib/libtersum.so"}, f"GPU code is in {with_gpu_code}")
+        others = [name for name in with_gpu_code if not name.startswith("tersum/lib/libtersum.so.")]
+        expect(not others, f"GPU code is in {others}")
         yield "no program repeats the library's GPU code"
     expect("tersum/lib/libtersum_tensorflow.so" in names, "it lacks the operator for TensorFlow")
     licences = {name.split("/")[3] for name in names if "/licenses/bundled/" in name}
@@ -236,6 +237,8 @@ def checks_of_wheel(wheel: Path, lender: Lender, folder: Path, all_ucx: bool) ->
     yield "an exception of the library arrives in Python"
     info = json.loads(system.run("tersum-info", "--json"))
     yield f"tersum-info has UCX {info['ucx']['version']}, and says: {info['devices']['note']}"
+    prefix = system.run("tersum-info", "--prefix").strip()
+    expect(prefix == f"{packages}/tersum", f"tersum-info has the prefix {prefix}")
     perf = ["tersum-perf", "allreduce", "--max", "1K", "--iterations", "2"]
     tls = {"TERSUM_ENCRYPT": "tls", "TERSUM_TRANSPORT": "tcp"}
     said = system.run("tersum-run", "-n", "2", "--", *perf, **tls)

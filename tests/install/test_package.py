@@ -54,6 +54,15 @@ def test_each_command_starts(name):
     assert f"tersum-{name}" in output_of(ENVIRONMENT / f"bin/tersum-{name}", "--help")
 
 
+def test_a_trainer_links_by_the_prefix_that_tersum_info_prints(tmp_path):
+    prefix = output_of(ENVIRONMENT / "bin/tersum-info", "--prefix").strip()
+    assert Path(prefix) == _paths.prefix().resolve()
+    examples = SOURCES.parents[1] / "examples/linking"
+    output_of("cmake", "-S", examples, "-B", tmp_path, f"-DCMAKE_PREFIX_PATH={prefix}")
+    output_of("cmake", "--build", tmp_path, "--target", "train_c")
+    assert output_of("tersum-run", "-n", "2", "--", tmp_path / "train_c").count("weights") == 2
+
+
 def test_a_program_for_horovod_runs_unchanged():
     program = "import horovod.torch as hvd; hvd.init(); print('ranks:', hvd.size(), hvd.__file__)"
     launcher = [ENVIRONMENT / "bin/tersum-run", "-n", "2", "--horovod", "--"]

@@ -45,6 +45,11 @@ class Installation(unittest.TestCase):
         self.make("outer/inner/include/tersum/tersum.h")
         self.assertEqual(self.paths.library(), inner)
 
+    def test_the_linker_script_of_pip_leads_to_its_library(self):
+        script = self.install()
+        script.write_text("INPUT(libtersum.so.7.3)\n")
+        self.assertEqual(self.paths.library(), script.with_name("libtersum.so.7.3"))
+
     def test_a_program_is_sought_in_the_installation_then_the_build_then_the_path(self):
         tools = self.install().parent / "tools"
         with mock.patch.dict(os.environ, PATH=str(self.root / "path")):

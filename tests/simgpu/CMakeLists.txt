@@ -39,7 +39,7 @@ target_link_libraries(planted_code PUBLIC tersum_runtime)
 set_target_properties(planted_code PROPERTIES UNITY_BUILD OFF)
 add_library(tersum_planted SHARED $<FILTER:$<TARGET_OBJECTS:tersum_runtime>,EXCLUDE,stream_mark>)
 target_link_libraries(tersum_planted PRIVATE planted_code)
-target_link_options(tersum_planted PRIVATE LINKER:--version-script=${PROJECT_SOURCE_DIR}/src/tersum.map LINKER:-z,nodelete)
+target_link_options(tersum_planted PRIVATE LINKER:--version-script=${PROJECT_BINARY_DIR}/src/tersum.map LINKER:-z,nodelete)
 set_target_properties(tersum_planted PROPERTIES OUTPUT_NAME tersum LIBRARY_OUTPUT_DIRECTORY ${planted}/lib UNITY_BUILD OFF)
 
 # simgpu_planted(<name> <fault> <symptom>): a test that passes otherwise must show the symptom with that fault.

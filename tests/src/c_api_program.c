@@ -407,41 +407,25 @@ int c_compressed(void) {
   CHECK(bytes == 16 + 4 + 128 + 4); /* header, scale, codes, padding */
   FAILS(TERSUM_INVALID_ARGUMENT, "error feedback",
         tersum_compressed_bytes("qint+ef", 512, TERSUM_FLOAT32, &bytes));
-  {
-    double seconds = 0; /* Two hosts each send a byte for an element, and a scale for 512. */
-    OK(tersum_estimate_exchange("qint:bits=8", 2, 1e6, 1, &seconds));
-    CHECK(seconds > 1e-6 && seconds < 1.05e-6);
-    FAILS(TERSUM_INVALID_ARGUMENT, "two hosts", tersum_estimate_exchange("bf16", 1, 1e6, 1, &seconds));
-  }
   FAILS(TERSUM_INVALID_ARGUMENT, "take a compressor", tersum_barrier(comm, &options, NULL));
-  /* The struct of an earlier program ends before the compressor. */
-  options.size = offsetof(tersum_call_options_t, compressor);
-  OK(tersum_all_gather(comm, input, output, 3, TERSUM_FLOAT32, &options, NULL));
-  CHECK(memcmp(input, output, sizeof(input)) == 0);
   OK(tersum_comm_destroy(comm));
   return 0;
 }
 
 int c_option_sizes(void) {
-  /* What a program that was compiled with a later header would hand over. */
-  struct {
-    tersum_call_options_t known;
-    uint64_t unknown;
-  } later = {TERSUM_CALL_OPTIONS_INIT, 0};
+  tersum_call_options_t call = TERSUM_CALL_OPTIONS_INIT;
   tersum_comm_t* comm = connect_alone();
   tersum_exchange_options_t options = TERSUM_EXCHANGE_OPTIONS_INIT;
   tersum_exchange_t* exchange = NULL;
   const tersum_gradient_t gradient = {"w", 1, TERSUM_FLOAT32, 0, NULL, 0, 0, NULL, 0};
   CHECK(comm != NULL);
-  later.known.size = sizeof(later);
-  OK(tersum_barrier(comm, &later.known, NULL));
-  later.unknown = 1;
-  FAILS(TERSUM_UNSUPPORTED, "version", tersum_barrier(comm, &later.known, NULL));
-  /* And with the first header, which had no stream_ordered. */
-  later.known.size = offsetof(tersum_call_options_t, stream_ordered);
-  OK(tersum_barrier(comm, &later.known, NULL));
-  later.known.size = 0;
-  FAILS(TERSUM_INVALID_ARGUMENT, "size", tersum_barrier(comm, &later.known, NULL));
+  OK(tersum_barrier(comm, &call, NULL));
+  call.size = sizeof(call) + 8;
+  FAILS(TERSUM_INVALID_ARGUMENT, "sizeof", tersum_barrier(comm, &call, NULL));
+  call.size = sizeof(call) - 8;
+  FAILS(TERSUM_INVALID_ARGUMENT, "sizeof", tersum_barrier(comm, &call, NULL));
+  call.size = 0;
+  FAILS(TERSUM_INVALID_ARGUMENT, "_INIT", tersum_barrier(comm, &call, NULL));
   options.size = 8;
   FAILS(TERSUM_INVALID_ARGUMENT, "size",
         tersum_exchange_create(comm, &gradient, 1, &options, &exchange));

@@ -192,7 +192,7 @@ class ElasticJob:
 
         The memory must match its declaration, and stay untouched until finish_step() has returned.
         """
-        call("elastic_submit_on", self.handle, exchange, index, pointer, stream)
+        call("elastic_submit", self.handle, exchange, index, pointer, stream)
 
     def skip(self, exchange: int) -> None:
         """Declares, in place of all submit() calls, that this rank has no gradients for this step.

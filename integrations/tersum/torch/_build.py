@@ -3,6 +3,7 @@
 import importlib.machinery
 import importlib.util
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -39,10 +40,16 @@ def ready_file():
     return HERE.parent / "_ready" / torch.__version__ / (name() + importlib.machinery.EXTENSION_SUFFIXES[0])
 
 
+def cache_name():
+    """Of the module's folder in PyTorch's cache. A module fits only the Tersum that it was compiled for."""
+    header = (prefix() / "include/tersum/version.hpp").read_text(encoding="utf-8")
+    return "_".join([name(), "tersum", *re.findall(r"#define TERSUM_VERSION_\w+ (\d+)", header)])
+
+
 def build(folder=None):
     """Compiles the module, unless that has been done, and loads it. folder: for its files; None: PyTorch's cache."""
     from torch.utils import cpp_extension
-    folder = Path(folder or cpp_extension._get_build_directory(name(), False))
+    folder = Path(folder or cpp_extension._get_build_directory(cache_name(), False))
     if not (folder / f"{name()}.so").exists():
         missing = [tool for tool in (os.environ.get("CXX", "g++"), "ninja") if shutil.which(tool) is None]
         if missing:

@@ -213,7 +213,6 @@ def compress(
     optimizer: Any = None,
     scaler: Any = None,
     clip: float | None = None,
-    keep_memory: bool = True,
     check_every: int | None = None,
     weights: str = "",
     follow: bool = True,
@@ -239,7 +238,6 @@ def compress(
         later steps, are rescaled when its loss scale changes. DeepSpeed does not take it.
     clip: The maximum L2 norm of each parameter's gradient. Each rank clips its local gradient to
         clip / sqrt(world size) before compression. FSDP and DeepSpeed do not take it.
-    keep_memory: This is accepted, but has no effect.
     check_every: Compares hashes of the replicas' parameters every so many steps, and raises a
         RuntimeError that names the first one that differs. Only DDP and elastic() take it.
     weights: How a sharded model all-gathers its weights. "delta" is lossless and sends only what

@@ -2,7 +2,7 @@
 //
 // The residual of a sum lies with the rank that adds its block up, and that of a host with the
 // holder of its share. Each rank saves and loads only its own. So these ranks follow from the runs
-// of neighbours, which were the buckets up to release 1.6, and not from the slices that join them.
+// of neighbours, as stored checkpoints expect, and not from the slices that join those runs.
 #include <algorithm>
 #include <iterator>
 #include <limits>

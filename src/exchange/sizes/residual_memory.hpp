@@ -5,9 +5,8 @@
 
 namespace tersum {
 
-/// True if the CPU compresses for a GPU that has no room for this method. Those are the specs for
-/// which release 1.7 had no kernels, so jobs that use them may have been sized without residuals on
-/// their GPUs.
+/// True if the CPU compresses for a GPU that has no room for this method. Those are the specs whose
+/// jobs may have been sized without residuals on their GPUs.
 bool may_move_to_host(const Compressor& method);
 
 }  // namespace tersum

@@ -70,7 +70,7 @@ def _with_a_folder(run, model, all_ranks=False):
 
 def ddp(run):
     model = DDP(Net())
-    tt.compress(model, TOPK, {"second.weight": QINT}, keep_memory=False, check_every=2)
+    tt.compress(model, TOPK, {"second.weight": QINT}, check_every=2)
     weights = _with_files(run, model, sgd(model))
     counters = tt.statistics(model)
     assert counters["steps"] == len(run.steps)

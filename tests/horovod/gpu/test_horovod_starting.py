@@ -7,7 +7,7 @@ import sys
 import pytest
 import tersum.horovod.torch as hvd
 from tersum.horovod import __main__ as command_line
-from tersum.horovod import _elastic, _environment, elastic_run
+from tersum.horovod import _elastic, _environment
 from tersum.horovod.common import util
 
 
@@ -46,25 +46,6 @@ def test_variables_that_cannot_apply_are_named(monkeypatch):
     assert (_elastic._number("ZERO", 7), _elastic._number("UNSET", 7)) == (0, 7)
     with pytest.raises(ValueError, match="N=-1 must be a nonnegative number"):
         _elastic._number("N", 7)
-
-
-@pytest.mark.parametrize(
-    ("options", "restarts", "delay", "hang", "fewest"),
-    [
-        ("", -1, 1000, 7000, 1),
-        ("--reset-limit=0 --delay=0.25 --elastic-timeout=3 --min-ranks=2", 0, 250, 3000, 2),
-        ("--reset-limit=-1 --delay=-1 --elastic-timeout=inf --min-ranks=0", 0, 0, 31536000000, 1),
-    ],
-)
-def test_elastic_run_translates_its_options(monkeypatch, options, restarts, delay, hang, fewest):
-    words = []
-    monkeypatch.setenv("HOROVOD_ELASTIC_TIMEOUT", "7")
-    monkeypatch.setattr(os, "execv", lambda _, command: words.extend(command))
-    monkeypatch.setattr(sys, "argv", ["run", "-n3", *options.split(), "--", "train", "-x"])
-    elastic_run.main()
-    assert words[-3:] == ["--", "train", "-x"]
-    assert {"--ranks=3", f"--max-restarts={restarts}", f"--restart-delay={delay}"} < set(words)
-    assert {f"--timeout-hang={hang}", f"--env=HOROVOD_ELASTIC_MIN_RANKS={fewest}"} < set(words)
 
 
 def test_programs_learn_what_is_built():

@@ -52,7 +52,8 @@ def test_a_convolution_resumes_with_its_factors(tmp_path):
 
 
 @only_new_keras
-def test_residuals_and_factors_of_format_1_open_whole():
-    model = hvd.load_model(STORED / "format-1.keras")
+@pytest.mark.parametrize("number", [1, 2])
+def test_residuals_and_factors_of_each_format_open_whole(number):
+    model = hvd.load_model(STORED / f"format-{number}.keras")
     fit(model, images(16))
-    np.testing.assert_allclose(flat(model), np.load(STORED / "format-1.npy"), atol=1e-4)
+    np.testing.assert_allclose(flat(model), np.load(STORED / f"format-{number}.npy"), atol=1e-4)

@@ -42,15 +42,13 @@ def assert_cases_pass(*arguments, **options):
 
 
 @pytest.mark.quick
-def test_fit_and_a_tape_train_like_one_process_and_names_stay():
-    chosen = "two_ranks_train or different_shapes or by_compile or (once and graph) or recorded"
+def test_fit_and_a_tape_train_like_one_process():
+    chosen = "two_ranks_train or different_shapes or by_compile or (once and graph)"
     chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
     chosen += " or different_orders or parallel_calls or without_a_match or a_session_broadcasts"
     chosen += " or each_wrapping or only_some_have or after_any_loading or methods_of_a_tape"
     chosen += " or (the_last_layer and not True)"
-    path = os.pathsep.join([os.environ["PYTHONPATH"], str(HERE.parents[1] / "compatibility")])
-    files = *OF_KERAS, *OF_TENSORFLOW, "interface_cases.py"
-    assert_cases_pass(*files, "-k", chosen, PYTHONPATH=path)
+    assert_cases_pass(*OF_KERAS, *OF_TENSORFLOW, "-k", chosen)
 
 
 @pytest.mark.parametrize("is_legacy", ["", "1"], ids=["keras-3", "tf-keras"])

@@ -1,6 +1,6 @@
 cmake_minimum_required(VERSION 3.25)
 project(program LANGUAGES CXX)
-find_package(tersum 0.1 CONFIG REQUIRED)
+find_package(tersum 2.0 CONFIG REQUIRED)
 add_executable(program program.cpp)
 target_link_libraries(program PRIVATE tersum::tersum)
 target_compile_options(program PRIVATE -Wall -Wextra -Werror)

@@ -18,7 +18,6 @@ from tersum._paths import program
 
 RANK = (*PYTHON, Path(__file__).with_name("counting_rank.py"))
 RUN = (program("tersum-run"), "--elastic", "--horovod")
-HOROVOD = (*PYTHON, "-m", "tersum.horovod.elastic_run")
 SECRET = {"TERSUM_SECRET": "of this test"}
 ADDRESSES = ["10.9.0.1:29500", "10.9.0.2:29500"]
 
@@ -79,7 +78,7 @@ def test_the_job_outlives_all_its_first_ranks(start):
 
 
 def test_ranks_are_replaced_up_to_the_limit(start):
-    job = start(*HOROVOD, "-n2", "--delay=0", "--reset-limit=1", "--", *RANK)
+    job = start(*RUN, "-n2", "--restart-delay=0", "--max-restarts=1", "--", *RANK)
     kill(job, 1, "is rank 1 of 2")
     seen(job, 2, "is rank 1 of 2")
     kill(job, 0, "starts")
@@ -90,7 +89,8 @@ def test_ranks_are_replaced_up_to_the_limit(start):
 
 
 def test_training_waits_for_min_ranks_and_ends_if_they_cannot_come(start):
-    job = start(*HOROVOD, "-n2", "--min-ranks=2", "--delay=0.2", "--reset-limit=1", "--", *RANK)
+    options = "-n2", "--restart-delay=200", "--max-restarts=1"
+    job = start(*RUN, *options, "--", *RANK, HOROVOD_ELASTIC_MIN_RANKS=2)
     kill(job, 0, "is rank 0 of 2")
     kill(job, 2, "is rank 1 of 2")
     output = job.end(passes=False)
@@ -117,7 +117,7 @@ def test_a_founder_that_dies_before_it_has_founded_is_replaced(start):
 
 def test_training_begins_anew_if_only_newcomers_are_left(start):
     Path("hold-2").touch()
-    job = start(*HOROVOD, "-n2", "--delay=0", "--", *RANK)
+    job = start(*RUN, "-n2", "--restart-delay=0", "--", *RANK)
     kill(job, 0, "is rank 0 of 2")
     seen(job, 2, "starts")
     kill(job, 1, "is rank 0 of 1")
@@ -127,8 +127,8 @@ def test_training_begins_anew_if_only_newcomers_are_left(start):
 
 @pytest.mark.soak
 def test_a_rank_that_hangs_is_ended_and_replaced(start):
-    options = "-n2", "--delay=0", "--elastic-timeout=3"
-    job = start(*HOROVOD, *options, "--", *RANK, TERSUM_HEARTBEAT_TIMEOUT_MS=2000)
+    options = "-n2", "--restart-delay=0", "--timeout-hang=3000"
+    job = start(*RUN, *options, "--", *RANK, TERSUM_HEARTBEAT_TIMEOUT_MS=2000)
     kill(job, 0, "is rank 0 of 2", signal.SIGSTOP)  # without it the other one is no majority
     assert seen(job, 2, r"is rank 1 of 2 from step (\d+)")[1] > 0
     assert "rank 0 has not come back" in finish(job)
@@ -160,17 +160,17 @@ def test_a_rank_that_comes_too_late_is_ended(start):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("delay", [0, 3600])
+@pytest.mark.parametrize("delay", [0, 3_600_000])
 @pytest.mark.parametrize("command", [("false",), RANK], ids=["at once", "in training"])
 def test_a_program_that_fails_everywhere_is_not_started_for_ever(start, command, delay):
     Path("fail").touch()
-    job = start(*HOROVOD, "-n2", f"--delay={delay}", "--", *command)
+    job = start(*RUN, "-n2", f"--restart-delay={delay}", "--", *command)
     assert "exited with code" in job.end(passes=False)
     assert job.child.returncode == 1
 
 
 def test_sigterm_ends_the_job(start):
-    job = start(*HOROVOD, "-n2", "--delay=0", "--", *RANK)
+    job = start(*RUN, "-n2", "--restart-delay=0", "--", *RANK)
     pid, *_ = seen(job, 1, "is rank 1 of 2")
     job.child.terminate()
     assert "worker 2" not in job.end(passes=False)

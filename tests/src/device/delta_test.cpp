@@ -51,7 +51,7 @@ TEST_F(DeviceDelta, SendsOnlyChangesAndTheCpuSeesNoWeights) {
       EXPECT_EQ(job.gather(), crossings * (16 + 1));
       EXPECT_EQ(job.sum(&DeltaStatistics::mended_pieces), 0u);
       if (job.gathers[0].memory()->site().has_outboxes() || hosts == "ab") {
-        EXPECT_EQ(job.gathers[0].cpu_bytes(), 0u);
+        EXPECT_EQ(job.gathers[0].statistics().cpu_bytes, 0u);
       }
     }
   }

@@ -224,17 +224,6 @@ class Job(Habits):
         assert self.train(model, optimizer, 150) < 1.3
         self.same_on_all_ranks(model)
 
-    def test_keep_memory_changes_no_number(self):
-        torch = self.torch
-        results = []
-        for keeps in (True, False):
-            torch.manual_seed(0)
-            model = self.ddp(torch.nn.Sequential(torch.nn.Linear(50, 12_000), torch.nn.Linear(12_000, 5)))
-            self.tersum.compress(model, "qint:bits=4+ef", keep_memory=keeps)
-            self.train(model, self.sgd(model, lr=0.01), 3)
-            results.append(self.weights(model))
-        assert torch.equal(*results)
-
     def test_many_buckets(self):
         """More than a GPU has queues."""
         torch = self.torch

@@ -1,5 +1,9 @@
-"""Wrote format-1.keras, and the weights of its next epoch. Run it on two ranks, at 1da65420."""
+"""Writes format-NUMBER.keras, and the weights of its next epoch.
 
+Run it on two ranks, with that number as its argument, and a Tersum that writes that format.
+"""
+
+import sys
 from pathlib import Path
 
 import horovod.keras as hvd
@@ -16,8 +20,8 @@ model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.5), compression=co
 x = np.random.default_rng(hvd.rank()).normal(size=(8, 2, 2, 16)).astype("float32")
 model.fit(x, x[:, 0, 0], batch_size=4, shuffle=False, verbose=0)
 if hvd.rank() == 0:
-    model.save(Path(__file__).with_name("format-1.keras"))
+    model.save(Path(__file__).with_name(f"format-{sys.argv[1]}.keras"))
 model.fit(x, x[:, 0, 0], batch_size=4, shuffle=False, verbose=0)
 if hvd.rank() == 0:
     weights = np.concatenate([weight.ravel() for weight in model.get_weights()])
-    np.save(Path(__file__).with_name("format-1.npy"), weights)
+    np.save(Path(__file__).with_name(f"format-{sys.argv[1]}.npy"), weights)
