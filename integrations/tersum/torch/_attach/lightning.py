@@ -46,7 +46,7 @@ class Events:
     def statistics(self) -> dict[str, int]:
         """Returns the counters of tersum.torch.statistics(), or those of sync().
 
-        Raises ValueError if distributed training has not begun in this process, or if the launcher
+        Raises ValueError if distributed training has not begun in this process, or if TERSUM_AUTO
         has left the model to the program's own compress() or sync().
         """
         if self._parts is None:
