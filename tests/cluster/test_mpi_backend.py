@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from compatibility.compatibility_support import BUILD, ROOT
 from namespaces import PROGRAMS
-from test_ssh import Site
+from ssh_site import Site
 
 GUIDE = (ROOT / "docs/guide/linking.md").read_text(encoding="utf-8")
 BUILDING, RUNNING = re.search(

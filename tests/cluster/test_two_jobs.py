@@ -5,7 +5,7 @@ import shlex
 import pytest
 from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, wait_until
 from slurm_daemons import start_slurm
-from test_ssh import Site
+from ssh_site import Site
 
 ROOT = {"TERSUM_ROOT": "10.9.0.1:29500"}
 JOBS = [(*PYTHON, PROGRAMS / "gated.py", name, value) for name, value in (("A", 1), ("B", 100))]

@@ -148,10 +148,10 @@ class CommandLine(unittest.TestCase):
         self.assertEqual(row.split()[12], "N/A")
 
     def test_help_and_version(self):
-        for option, text in (("--help", "busbw"), ("--version", "tersum-perf 1.")):
+        for option, text in (("--help", "busbw"), ("--version", r"tersum-perf \d+\.\d+\.\d+")):
             process = run(TERSUM_PERF, option)
             self.assertEqual(process.returncode, 0)
-            self.assertIn(text, process.stdout)
+            self.assertRegex(process.stdout, text)
 
 
 if __name__ == "__main__":

@@ -145,23 +145,23 @@ def test_a_tensor_takes_the_values_in_place_only_if_it_fits(own, fits):
     assert (arrived is own) == fits == bool(own.any())
 
 
-def with_the_options_of_version_1(rank, address):
-    """A C program of then has a shorter struct, and points to its own copy of the state."""
+def without_write(rank, address):
+    """A C program may leave `write` NULL, and point to its own copy of the state."""
     state, loaded = ctypes.create_string_buffer(b"the state", 9), []
 
     def save(_, data, size):
         data[0], size[0] = ctypes.addressof(state), len(state)
         return 0
 
-    def shorten(_, *fields):
-        options = present(present.write.offset, *fields)
+    def leave_out(_, *fields):
+        options = present(size_of(present), *fields[:-1])
         options.save = _library.SaveState(save)
         return options
 
     present, size_of = _library.ElasticOptions, ctypes.sizeof
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_library, "ElasticOptions", shorten)
-        patch.setattr(ctypes, "sizeof", lambda kind: 0 if kind is shorten else size_of(kind))
+        patch.setattr(_library, "ElasticOptions", leave_out)
+        patch.setattr(ctypes, "sizeof", lambda kind: 0 if kind is leave_out else size_of(kind))
         where = {"join" if rank.rank else "listen": address}
         job = ElasticJob(None, lambda memory: loaded.append(bytes(memory)), min_ranks=2, **where)
     job.add_exchange({"(one)": ((1,), 0)})
@@ -174,5 +174,5 @@ def with_the_options_of_version_1(rank, address):
 
 def test_a_program_without_the_function_write_still_sends_its_state(job):
     address = f"127.0.0.1:{free_port()}"
-    loaded = job(with_the_options_of_version_1, address, backend=None, environment=PATIENT)
+    loaded = job(without_write, address, backend=None, environment=PATIENT)
     assert loaded == [[], [b"the state"]]

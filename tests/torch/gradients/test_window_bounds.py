@@ -21,7 +21,8 @@ def without_settings(monkeypatch):
 def test_sizes_of_buckets_and_windows(monkeypatch):
     assert [busy_bytes(size * MIB) // MIB for size in (5, 7)] == [20, 24]
     assert [fusion.bucket_bytes(size) for size in (0, 77, 26 * MIB)] == [1, 77, 25 * MIB]
-    sizes = {"300": 300, " 3k ": 3072, "2MB": 2 * MIB, "1GiB": 1 << 30, "0": 25 * MIB, "?": 1 << 50}
+    sizes = {"300": 300, " 3k ": 3072, "2MB": 2 * MIB, "1GiB": 1 << 30}
+    sizes |= {"0": 25 * MIB, "?": 25 * MIB}  # Connecting reports an invalid value.
     for text, right in sizes.items():
         monkeypatch.setenv("TERSUM_BUCKET_BYTES", text)
         assert fusion.bucket_bytes(1 << 50) == right
