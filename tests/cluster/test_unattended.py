@@ -162,6 +162,28 @@ def test_a_signal_to_all_processes_of_the_launcher_s_host_lets_all_ranks_save(si
         site.wait_until_clean()
 
 
+def test_a_shared_connection_of_ssh_outlives_that_signal_too(site):
+    with (site.ssh / "config").open("a") as config:
+        config.write("ControlPath /run/shared\n")
+    site.launch("ssh", "-M", "b", "echo connected; exec sleep 777").wait_for("connected")
+    ranks_do(site, "trap 'mark saved; exit 0' TERM; mark began; await end")
+    job = site.launch(TERSUM_RUN, "-n1", "-Hb", "sh", "rank.sh")
+    reached(site, "began", 1)
+    for pid in site.find(site.login, rb"^ssh\0-T") + [launcher(site)]:
+        os.kill(pid, signal.SIGTERM)
+    job.end()
+    reached(site, "saved", 1)
+
+
+def test_a_job_goes_on_when_its_log_reaches_the_limit_of_a_file(site):
+    ranks_do(site, "seq 100000; mark printed; await end; echo alive >&2")
+    job = site.launch("sh", "-c", f"ulimit -f 8; exec {JOBS['two hosts']} > log")
+    reached(site, "printed")
+    allow(site, "end")
+    output = job.end(passes=False)
+    assert output.count("alive") == 2 and "standard output: File too large" in output
+
+
 @pytest.mark.parametrize("kind", ["pipe", "terminal"])
 def test_ranks_go_on_and_end_while_their_output_is_unread(site, kind):
     for job in JOBS.values():

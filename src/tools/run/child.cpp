@@ -100,10 +100,14 @@ void become(char* const* arguments, char* const* environment, const ChildOptions
     return;
   }
   ::signal(SIGPIPE, SIG_DFL);
-  for (const int signal : options.ignored_signals) ::signal(signal, SIG_IGN);
-  sigset_t none;
-  ::sigemptyset(&none);
-  ::sigprocmask(SIG_SETMASK, &none, nullptr);
+  ::signal(SIGXFSZ, SIG_DFL);
+  sigset_t blocked;
+  ::sigemptyset(&blocked);
+  for (const int signal : options.ignored_signals) {
+    ::signal(signal, SIG_IGN);
+    ::sigaddset(&blocked, signal);
+  }
+  ::sigprocmask(SIG_SETMASK, &blocked, nullptr);
   ::execvpe(arguments[0], arguments, environment);
 }
 

@@ -17,7 +17,9 @@ struct ChildOptions {
   bool inherit_stdin = false;   ///< otherwise /dev/null
   bool pipe_stdin = false;      ///< a pipe in place of /dev/null
   bool inherit_output = false;  ///< otherwise pipes
-  std::vector<int> ignored_signals;  ///< beside those that this process ignores
+  /// Beside those that this process ignores. They are blocked too, because a program may install a
+  /// handler all the same, as ssh does on a shared connection.
+  std::vector<int> ignored_signals;
 };
 
 struct Child {
@@ -37,8 +39,8 @@ std::vector<std::string> all_inherited();
 void inherit(const std::vector<std::string>& variables);
 
 /// Starts a process in a process group of its own (its id is the pid); it dies when the caller
-/// does. Signals are unblocked and SIGPIPE is as usual in it. Throws std::system_error with the
-/// reason if it cannot be started.
+/// does. Other signals are unblocked, and SIGPIPE and SIGXFSZ are as usual in it. Throws
+/// std::system_error with the reason if it cannot be started.
 Child start_child(const ChildOptions& options);
 
 }  // namespace tersum::tools

@@ -22,6 +22,7 @@ constexpr std::array kFromUsers = {SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2, SI
 int open_signal_descriptor() {
   const sigset_t set = block_signals();
   ::signal(SIGPIPE, SIG_IGN);
+  ::signal(SIGXFSZ, SIG_IGN);  // A log that reaches `ulimit -f` is like one on a full disk.
   const int descriptor = ::signalfd(-1, &set, SFD_CLOEXEC);
   if (descriptor < 0)
     throw std::system_error(errno, std::generic_category(), "cannot watch signals");

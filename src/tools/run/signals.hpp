@@ -27,7 +27,7 @@ void ignore_only(const std::vector<int>& signals);
 /// every process and the guards pass theirs on. Each signal wakes the loop, and so does SIGCHLD.
 class Signals {
  public:
-  /// Also ignores SIGPIPE. Throws std::system_error.
+  /// Also ignores SIGPIPE and SIGXFSZ. Throws std::system_error.
   Signals(Loop& loop, std::function<void(int)> on_signal);
 
   /// Takes a signal that the launcher has passed on.
