@@ -103,6 +103,14 @@ def test_the_agent_reads_settings_as_the_ranks_do_and_needs_no_library_of_theirs
     assert not re.search("libtersum|libuc[pst]|libcuda", needed)
 
 
+def test_a_host_that_says_why_it_cannot_start_gets_no_other_blame(site):
+    job = site.launch(TERSUM_RUN, "-n2", "-Ha,b", "true", TERSUM_PORT_RANGE=40000)
+    lines = job.end(passes=False).splitlines()
+    assert lines and all("no 2 consecutive free ports" in line for line in lines)
+    assert job.child.returncode == 1
+    site.wait_until_clean()
+
+
 def test_thirty_thousand_variables_arrive(site):
     variables = {f"V{number}": number for number in range(30_000)}
     output = site.launch(TERSUM_RUN, "-n1", "-Hb", "env", **variables).end()

@@ -80,6 +80,7 @@ def test_a_list_may_have_blanks_users_and_addresses():
 def test_what_is_no_hostfile_is_refused_with_the_cause(hostfile, tmp_path):
     assert "such as UTF-16" in refusal(1, hostfile("localhost\r\n".encode("utf-16")))
     assert "line 2: is not UTF-8" in refusal(1, hostfile(b"localhost\nlocalhost\xa0slots=2\n"))
+    assert "give each host a line" in refusal(1, hostfile("localhost:2,localhost:2\n"))
     assert "names no host" in refusal(1, hostfile("# none\n"))
     assert "Is a directory" in refusal(1, f"--hostfile={tmp_path}")
     assert "line 1: is longer than the limit of 64 KiB" in refusal(1, hostfile("a" * 70_000))

@@ -29,6 +29,7 @@ class Entry {
   /// `place` begins the errors.
   Entry(std::string_view text, std::string place)
       : text_(compressors::with_plain_blanks(text)), place_(std::move(place)) {
+    if (text_.find(',') != std::string::npos) refuse("give each host a line, without commas");
     std::istringstream words(text_);
     std::string first;
     words >> first;

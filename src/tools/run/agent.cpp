@@ -10,6 +10,7 @@
 #include "src/tools/run/child.hpp"
 #include "src/tools/run/hosts.hpp"
 #include "src/tools/run/io/messages.hpp"
+#include "src/tools/run/io/relay.hpp"
 #include "src/tools/run/port.hpp"
 #include "src/tools/run/settings.hpp"
 #include "src/tools/run/signals.hpp"
@@ -87,17 +88,8 @@ void adopt_surroundings(const Message& start) {
     throw std::system_error(errno, std::generic_category(), "cannot enter " + directory);
 }
 
-}  // namespace
-
-int run_agent(const std::string& version,
-              const std::function<JobOptions(const std::vector<std::string>&)>& parse) try {
-  Inbox inbox;
-  const Message start = inbox.await();
-  if (const std::string other = start.at("version"); other != version)
-    throw std::runtime_error("this is " + version + ", but the launcher is " + other);
-  adopt_surroundings(start);
-
-  JobOptions options = parse(texts_in(start.at("arguments")));
+/// Runs this host's part. The launcher is told of a failure, lest it blames the installation.
+int run_part(const Message& start, JobOptions options, Inbox& inbox) try {
   std::vector<std::string> given;
   given.reserve(options.environment.size());
   for (const auto& [name, value] : options.environment)
@@ -117,6 +109,23 @@ int run_agent(const std::string& version,
             << std::flush;
   apply_endpoints(inbox.await().at("endpoints"), part, options.elastic);
   return run_job(options);
+} catch (const std::exception& error) {
+  const std::string line = "tersum-run: " + own_host_name() + ": " + error.what() + "\n";
+  std::cout << encode({{"type", "output"}, {"stream", Stream::Error}, {"lines", to_bytes(line)}})
+            << encode({{"type", "failed"}, {"code", 1}}) << std::flush;
+  return 1;
+}
+
+}  // namespace
+
+int run_agent(const std::string& version,
+              const std::function<JobOptions(const std::vector<std::string>&)>& parse) try {
+  Inbox inbox;
+  const Message start = inbox.await();
+  if (const std::string other = start.at("version"); other != version)
+    throw std::runtime_error("this is " + version + ", but the launcher is " + other);
+  adopt_surroundings(start);
+  return run_part(start, parse(texts_in(start.at("arguments"))), inbox);
 } catch (const std::exception& error) {
   throw std::runtime_error(own_host_name() + ": " + error.what());
 }

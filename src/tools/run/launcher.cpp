@@ -241,8 +241,8 @@ void Launcher::check_deadlines() {
 /// those that have missed it.
 void Launcher::fail(int code) {
   if (exit_code_ != 0) {
-    if (exit_code_ < 128 && code > 128 && Clock::now() - first_failure_ < kLateReport)
-      exit_code_ = code;
+    const bool is_late_report = has_started_ && Clock::now() - first_failure_ < kLateReport;
+    if (exit_code_ < 128 && code > 128 && is_late_report) exit_code_ = code;
     return;
   }
   exit_code_ = code;
