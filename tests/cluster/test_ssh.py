@@ -139,6 +139,14 @@ def test_a_failure_in_the_last_save_of_an_elastic_job_gives_the_exit_status(site
     assert job.child.returncode == 7
 
 
+def test_replacements_do_not_wait_for_an_elastic_job_whose_members_have_all_failed(site):
+    rank = (*PYTHON, PROGRAMS.parents[1] / "multiprocess/elastic/ending_rank.py", "elastic", "all")
+    job = site.launch(TERSUM_RUN, "--elastic", "-n2", "-Ha,b", *rank, TERSUM_JOIN_TIMEOUT_MS="1h")
+    assert "all ranks have ended that had the state of training" in job.end(passes=False)
+    assert job.child.returncode == 1
+    site.wait_until_clean()
+
+
 def test_a_killed_rank_ends_all_hosts_and_the_secret_is_on_no_command_line(site):
     job = waiting_job(site, TERSUM_RUN, "--timeout-kill=100")
     (secret,) = {rank["variables"]["TERSUM_SECRET"] for rank in reports(job.output)}

@@ -176,6 +176,9 @@ void ElasticSlots::look() {
   const std::int64_t reached = std::ranges::max_element(slots_, {}, &Slot::reached)->reached;
   if (std::exchange(answered_, reached) != reached)
     answer_({{"type", "reached"}, {"count", reached}});
+  const bool has_state = has_member() || may_found_;
+  if (std::exchange(has_state_, has_state) != has_state)
+    answer_({{"type", "state"}, {"is_here", has_state}});
   if (has_member() || has_finished_ || has_given_up_) return;
   if (std::ranges::any_of(slots_, &Slot::is_dismissed)) return;
   const auto waits = [](const Slot& slot) { return slot.start_at.has_value(); };
@@ -197,6 +200,11 @@ void ElasticSlots::on_loss() {
     slot.is_dismissed = slot.pid != 0;
     if (slot.is_dismissed) ::kill(-slot.pid, SIGKILL);
   }
+}
+
+void ElasticSlots::on_loss_everywhere() {
+  read_board();
+  if (!has_member()) give_up("all ranks have ended that had the state of training");
 }
 
 void ElasticSlots::end_hung_ranks() {

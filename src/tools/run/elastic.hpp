@@ -72,6 +72,8 @@ class ElasticSlots {
   void on_exit(int slot, int wait_status, int code, const std::string& how);
   /// A rank has ended with status 0, maybe on another host. So will the others.
   void finish();
+  /// No host has a member any more, so newcomers would wait in vain.
+  void on_loss_everywhere();
 
   /// Once there is no more to wait for: Ending::code() if a rank has finished, else 1.
   std::optional<int> outcome() const;
@@ -111,6 +113,7 @@ class ElasticSlots {
   bool has_finished_ = false, has_given_up_ = false;
   Ending ending_;
   std::int64_t answered_ = 0;  // how far the members here have come, as the launcher knows it
+  bool has_state_ = true;      // as the launcher knows it
 };
 
 }  // namespace tersum::tools

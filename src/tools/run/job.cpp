@@ -271,6 +271,7 @@ void Job::on_message(const Message& message) {
   if (type == "signal") signals_.add_from_launcher(message.at("number"));
   if (type == "hold") relay_.hold(message.at("stream"), message.at("is_held"));
   if (type == "finished" && slots_) slots_->finish();
+  if (type == "lost" && replaces()) slots_->on_loss_everywhere();
   if (type != "failed" || stage_ != Stage::Running || !any_running()) return;
   exit_code_ = 1;
   first_failure_ = last_active_ = Clock::now();

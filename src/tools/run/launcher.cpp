@@ -25,6 +25,7 @@ using Clock = std::chrono::steady_clock;
 constexpr int kHostLost = 255;  // as ssh has it
 constexpr auto kToKillRanks = 3s;
 constexpr auto kLateReport = 1s;
+constexpr auto kToReportMember = 3s;
 constexpr auto kLongestTurn = 200ms;
 
 /// Whether a variable describes this host or this login, so that other hosts keep their own.
@@ -44,6 +45,7 @@ struct Agent {
   Message endpoint;           ///< null until it is ready
   bool is_explained = false;  ///< the reason for its failure has been printed
   std::int64_t reached = 0;   ///< how far its running members of an elastic job have come
+  bool has_state = true;      ///< it has a member of that job, or may still found it
 };
 
 class Launcher {
@@ -62,6 +64,7 @@ class Launcher {
   void explain_end(const std::string& name, int code);
   std::string fault_of(const Agent& agent) const;
   void check_deadlines();
+  void check_state();
   void fail(int code);
   void abort();
   void send_all(const Message& message);
@@ -75,6 +78,7 @@ class Launcher {
   std::list<Agent> agents_;
   std::map<Stream, bool> is_held_;
   Clock::time_point began_ = Clock::now(), first_failure_;
+  Clock::time_point state_seen_ = began_;
   std::optional<Clock::time_point> kill_at_;
   int exit_code_ = 0, interrupts_ = 0;
   bool has_started_ = false, has_finished_host_ = false;
@@ -89,6 +93,7 @@ int Launcher::run() {
     turn();
     reap();
     check_deadlines();
+    if (job_.elastic) check_state();
     if (!has_started_ && !kill_at_ && std::ranges::all_of(agents_, is_ready)) start_ranks();
     hold_full_streams();
   }
@@ -148,6 +153,8 @@ void Launcher::on_message(Agent& agent, const Message& message) {
     loop_.wake();
   } else if (type == "reached") {
     agent.reached = message.at("count");
+  } else if (type == "state") {
+    agent.has_state = message.at("is_here");
   } else if (type == "ended") {
     const bool had_finished = ending_.has_finished();
     ending_.add(message.at("count"), message.at("code"));
@@ -234,6 +241,19 @@ void Launcher::check_deadlines() {
                ": " + fault);
     agent.is_explained = true;
     remote.kill();
+  }
+}
+
+/// Only the launcher sees that no host has a member. A newcomer may just have become one, though.
+void Launcher::check_state() {
+  const auto has_state = [](const Agent& agent) {
+    return agent.has_state && agent.remote->is_running();
+  };
+  if (ending_.has_finished() || std::ranges::any_of(agents_, has_state)) {
+    state_seen_ = Clock::now();
+  } else if (Clock::now() - state_seen_ > kToReportMember) {
+    state_seen_ = Clock::now();
+    send_all({{"type", "lost"}});
   }
 }
 

@@ -1,8 +1,9 @@
 """Makes four steps of an elastic job, and lets the first process of rank 0 fail with status 7.
 
-usage: ending_rank.py elastic|horovod midway|first|last
+usage: ending_rank.py elastic|horovod midway|first|last|all
 
-It fails in step 2, or after the last step: before the other rank ends, or after it.
+It fails in step 2, or after the last step: before the other rank ends, or after it. With "all",
+both ranks fail after the last step.
 """
 
 import array
@@ -59,6 +60,8 @@ def main():
     rank = {"elastic": with_elastic, "horovod": with_horovod}[INTERFACE]()
     if WHEN == "midway":
         return
+    if WHEN == "all":
+        os._exit(7)
     if (rank == 0) == (WHEN == "first"):  # this process ends first, which frees its lock
         fcntl.flock(os.open("lock", os.O_CREAT | os.O_RDWR), fcntl.LOCK_EX)
         Path("locked").touch()

@@ -9,11 +9,13 @@
 //   hold      stream, is_held: whether the launcher has no room for more of that stream
 //   failed    another host has failed
 //   finished  a rank of the elastic job has ended with status 0
+//   lost      no host has the state of the elastic job any more
 // The agent writes these to its standard output:
 //   ready     address, port
 //   output    stream, lines
 //   failed    code
 //   reached   count: how far the running members of an elastic job have come
+//   state     is_here: whether this host has a member of the elastic job, or may still found it
 //   ended     count, code: of a rank of an elastic job
 // Both send "beat", and take the end of their input, or a long silence, for the other's death.
 // Both always read, so no message waits for the user to read output.
