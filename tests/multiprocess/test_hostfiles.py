@@ -1,4 +1,4 @@
-"""Hostfiles and -H, as people type and save them. tests/cluster has the jobs through a real sshd."""
+"""Hostfiles and -H, as people type and save them. tests/cluster has the jobs through an sshd."""
 
 import os
 import subprocess

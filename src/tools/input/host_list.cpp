@@ -48,9 +48,9 @@ class Entry {
 
  private:
   [[noreturn]] void refuse(const std::string& why) const {
-    throw Error(Code::InvalidArgument, place_ + "'" + excerpt(text_) +
-                                           "' is neither HOST:SLOTS nor 'HOST slots=SLOTS': " +
-                                           why);
+    throw Error(
+        Code::InvalidArgument,
+        place_ + "'" + excerpt(text_) + "' is neither HOST:SLOTS nor 'HOST slots=SLOTS': " + why);
   }
 
   void take_number(std::optional<int>& number, std::string_view text) const {

@@ -30,8 +30,7 @@ std::string take_grouped_digits(std::string_view& text, char decimal_mark) {
 
 }  // namespace
 
-CsvReader::CsvReader(std::string_view text, char separator)
-    : rest_(text), ends_{separator, '\n'} {}
+CsvReader::CsvReader(std::string_view text, char separator) : rest_(text), ends_{separator, '\n'} {}
 
 std::optional<CsvRow> CsvReader::next() {
   for (bool follows_gap = false; !rest_.empty(); follows_gap = true) {

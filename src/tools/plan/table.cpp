@@ -167,8 +167,8 @@ std::vector<std::vector<double>> Table::numbers(const std::vector<NumberColumn>&
       refuse("has no numbers; remove a row of units, as the column names fix them", row_of(0).line);
     const bool has_other_mark =
         number_in(row_of(bad), column, '.') || number_in(row_of(bad), column, ',');
-    refuse("'" + excerpt(cell(bad)) + "' is no " + (column.is_whole ? "whole " : "") + "number from " +
-               std::to_string(column.least) + " to 1e12" +
+    refuse("'" + excerpt(cell(bad)) + "' is no " + (column.is_whole ? "whole " : "") +
+               "number from " + std::to_string(column.least) + " to 1e12" +
                (has_other_mark ? " with the decimal mark of the cells before it" : ""),
            row_of(bad).line);
   }
@@ -176,7 +176,8 @@ std::vector<std::vector<double>> Table::numbers(const std::vector<NumberColumn>&
     // Where commas separate cells, a point is a decimal point.
     if (point[i] == comma[i] || (separator_ == ',' && cell(i).find(',') == std::string::npos))
       continue;
-    refuse("'" + excerpt(cell(i)) + "' is ambiguous: its mark may begin decimals or group thousands. " +
+    refuse("'" + excerpt(cell(i)) +
+               "' is ambiguous: its mark may begin decimals or group thousands. " +
                "Write it without the mark, or with more or fewer than three decimals",
            row_of(i).line);
   }

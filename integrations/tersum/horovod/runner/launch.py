@@ -28,7 +28,9 @@ _OTHER_PAIRS = """hierarchical-allreduce hierarchical-allgather torus-allreduce 
 
 def _count(text: str) -> int:
     if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{reprlib.repr(text)} must be a whole number of 0 or more")
+        raise argparse.ArgumentTypeError(
+            f"{reprlib.repr(text)} must be a whole number of 0 or more"
+        )
     return int(text)
 
 
