@@ -73,13 +73,12 @@ std::vector<Decoder> text_decoders() {
           {"sep=;\nTitle\nName;numel;gap_us\r\n\"a\"\"\";1.024;0,5\r\nTotal;1024;0,5\n\nnote",
            "op,param_bytes,bwd_ms,fwd_ms\nrelu,0,1,1\nconv,\"4,000\",2.5,1e-3\n",
            "name\tnumel\tfwd_flops_per_sample\na\t8\t100\n"}),
-      text_reader(
-          "timeline",
-          [](const std::string& text) {
-            std::stringbuf bytes(text);
-            require_times(tools::parse_timeline(bytes, "timeline"));
-          },
-          {kTimeline}),
+      text_reader("timeline",
+                  [](const std::string& text) {
+                    std::stringbuf bytes(text);
+                    require_times(tools::parse_timeline(bytes, "timeline"));
+                  },
+                  {kTimeline}),
       text_reader("evidence",
                   [](const std::string& text) { tools::parse_evidence(text, "evidence", "task"); },
                   {"optimizer,kind,spec,ranks,seeds,steps,loss,dense_loss,steps_to_dense_loss\n"

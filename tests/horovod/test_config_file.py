@@ -1,7 +1,6 @@
 """The --config-file of horovodrun gives the flags that it means, or names its fault."""
 
 import pytest
-
 from tersum.horovod.runner import _config_file, launch
 
 CLEAN = "params:\n  fusion_threshold_mb: 10\nstall_check:\n  enabled: false\n"

@@ -95,7 +95,7 @@ std::string plain_text(std::string bytes, const std::string& path) {
 std::string excerpt(std::string_view text) {
   if (text.size() <= kExcerptBytes) return std::string(text);
   // Skipping leaves out a character that the cut has halved.
-  return conv::utf_to_utf<char>(text.data(), text.data() + kExcerptBytes, conv::skip) + "...";
+  return conv::utf_to_utf<char>(std::string(text.substr(0, kExcerptBytes)), conv::skip) + "...";
 }
 
 }  // namespace tersum::tools

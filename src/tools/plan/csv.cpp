@@ -49,7 +49,7 @@ bool CsvReader::take_cell(CsvRow& row) {
   std::string cell;
   const char* next = rest_.data();
   split(next, rest_.data() + rest_.size(), cell);
-  std::string_view taken(rest_.data(), next);
+  std::string_view taken = rest_.substr(0, static_cast<std::size_t>(next - rest_.data()));
   if (is_quoted && std::ranges::count(taken, '"') % 2 != 0) {
     row.has_open_quote = true;
     taken = taken.substr(0, taken.find('\n') + 1);  // A title with it must not hide the header.

@@ -58,7 +58,7 @@ Model model_of(const std::string& method, DType dtype) {
   return model;
 }
 
-World two_ranks(bool one_host, Config config = quiet()) {
+World two_ranks(bool one_host, const Config& config = quiet()) {
   std::vector<Config> configs(2, config);
   for (std::size_t r = 0; r < configs.size(); ++r)
     configs[r].host_id = "host" + std::to_string(one_host ? 0 : r);
