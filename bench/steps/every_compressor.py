@@ -116,7 +116,8 @@ def step_of(way: str, draws: list[Gradients]) -> turns.Step:
         model.register_comm_hook({}, topk_hook)
     elif way != turns.ALONE:
         optimizer = torch.optim.SGD(model.parameters(), 0.0, momentum=0.9) if way == "dgc" else None
-        tersum.torch.compress(model, way, optimizer=optimizer)
+        # No optimizer steps here, so Tersum would otherwise undo each pass as a cleared one.
+        tersum.torch.compress(model, way, optimizer=optimizer, follow=False)
     own = list(draws)
 
     def step() -> None:
