@@ -198,8 +198,8 @@ struct Registry {
 };
 
 Registry& registry() {
-  static Registry instance;
-  return instance;
+  static auto* const instance = new Registry;  // A static object's destructor may still read specs.
+  return *instance;
 }
 
 bool is_name(const std::string& name) {
