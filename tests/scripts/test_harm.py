@@ -23,7 +23,7 @@ def test_the_loss_of_the_shorter_training_is_a_harm_of_its_missing_steps(harm):
 def test_a_model_of_a_stack_steps_like_one_with_its_own_optimizer(harm, has_muon):
     stack = harm.Stack([1, 2], [not has_muon, has_muon], (32, 1, 8), "cpu")
     net = torch.nn.ParameterList(one[1].clone() for one in stack.matrices(stack.weights))
-    by_adamw = "[012]" if has_muon else "*"
+    by_adamw = ["0", "1", "2"] if has_muon else "*"
     optimizer = tersum.torch.MuonAdamW(net, 0.01, momentum=0.95, adamw=by_adamw)
     texts = torch.randint(128, (3, 2, 4, 16, 9), generator=torch.Generator().manual_seed(0))
     for text in texts:

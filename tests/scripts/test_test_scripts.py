@@ -26,6 +26,8 @@ TOOLS = {
         exit 8
     """,
     "bin/python": "",
+    "build/keras/bin/python": "echo build/keras",
+    "build/keras/bin/pip": "",
     "bin/chrt": "",  # or the test would wait for idle cores
     "bin/renice": "",
     "scripts/setup.sh": 'echo "setup.sh $*" >> builds',
@@ -44,7 +46,7 @@ CHOICE = f"{SOAK} -L choice"
 @pytest.fixture
 def run(tmp_path):
     """Returns exit status, last line, and what has been tested."""
-    for folder in "bin", "scripts/lint":
+    for folder in "bin", "build/keras/bin", "scripts/lint":
         (tmp_path / folder).mkdir(parents=True)
     for folder in "scripts/common", ".ci":
         shutil.copytree(ROOT / folder, tmp_path / folder)

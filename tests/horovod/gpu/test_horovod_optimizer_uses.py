@@ -224,9 +224,10 @@ def compressed_by_variables(rank, variables):
         train(model, optimizer, rank.rank, [0])
         shares.append(optimizer.statistics()["sent_bytes"] / (4 * 64 * 64))
     hvd.barrier()
-    assert shares[0] < 0.1 and shares[1:] == [0.5, 1]
+    for_fp16 = shares[0] if "TERSUM_COMPRESSOR" in variables else 0.5
+    assert shares[0] < 0.1 and shares[1:] == [for_fp16, 1]
 
 
-def test_the_variables_replace_only_no_compression_of_sums_and_averages(job):
+def test_the_variables_compress_only_sums_and_averages(job):
     for variables in {"TERSUM_COMPRESSOR": "sign+ef"}, {"TERSUM_COMPRESSOR_RULES": "w*=sign+ef"}:
         job(compressed_by_variables, variables, backend=None)
