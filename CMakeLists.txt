@@ -1,9 +1,4 @@
-cmake_minimum_required(VERSION 3.25)
-foreach(policy CMP0167 CMP0177)  # Boost's own package file; pip installs to "."
-  if(POLICY ${policy})
-    cmake_policy(SET ${policy} NEW)
-  endif()
-endforeach()
+cmake_minimum_required(VERSION 4.4)
 set(version_header ${CMAKE_CURRENT_SOURCE_DIR}/include/tersum/version.hpp)
 set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${version_header})
 file(STRINGS ${version_header} numbers REGEX "^#define TERSUM_VERSION_")
@@ -33,7 +28,7 @@ add_library(tersum_include INTERFACE)
 target_include_directories(tersum_include INTERFACE
   $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/include>
   $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
-target_compile_features(tersum_include INTERFACE cxx_std_20)
+target_compile_features(tersum_include INTERFACE cxx_std_20)  # nvcc and users' programs read these headers, too
 
 add_subdirectory(compressors)
 add_subdirectory(scheduler)

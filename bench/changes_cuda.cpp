@@ -93,7 +93,7 @@ class Bench {
     stream_.synchronize();
     std::byte* const messages =
         setting.has_pinned_messages ? pinned_messages_.data() : messages_.data();
-    for (std::size_t at = 0; WeightPiece & piece : pieces()) {
+    for (std::size_t at = 0; WeightPiece& piece : pieces()) {
       piece = {.input = now_.data() + at,
                .before = share_.data() + at,
                .share = share_.data() + at,

@@ -49,13 +49,13 @@ std::string own_release() {
 }
 
 void* open_library(const std::string& file) {
-  const bool is_path = file.find('/') != std::string::npos;
+  const bool is_path = file.contains('/');
   const std::string path = !is_path && ::access(file.c_str(), F_OK) == 0 ? "./" + file : file;
   if (void* const library = ::dlopen(path.c_str(), RTLD_NOW | RTLD_LOCAL)) return library;
   std::string cause = ::dlerror();  // NOLINT(concurrency-mt-unsafe): glibc keeps it for each thread
   if (cause.starts_with(path + ": ")) cause.erase(0, path.size() + 2);
   std::string remedy = "Each host needs this library, built against " + own_release();
-  if (cause.find("undefined symbol") != std::string::npos) remedy += " and linked with -ltersum";
+  if (cause.contains("undefined symbol")) remedy += " and linked with -ltersum";
   throw Error(Code::InvalidArgument, "cannot load " + file + ": " + cause + ". " + remedy +
                                          ". If it is of another release, build it again");
 }

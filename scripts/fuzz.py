@@ -4,7 +4,7 @@ behaviour, guided by what the bytes reach.
 
 usage: scripts/fuzz.py [SECONDS]     (600)
 
-Needs clang 16 or newer: apt-get install clang-16. What it finds is printed, and lies in build/fuzz. What reaches new code is
+Needs clang 22 or newer: apt-get install clang-22. What it finds is printed, and lies in build/fuzz. What reaches new code is
 kept in tests/fuzz/corpus.txt, which the tests read.
 """
 
@@ -22,9 +22,9 @@ MOST_BYTES = 600  # of an input
 
 def build():
     """The fuzzer, as a program."""
-    clang = next((name for name in ("clang-19", "clang-18", "clang-17", "clang-16", "clang") if shutil.which(name)), None)
+    clang = next((name for name in ("clang-23", "clang-22", "clang") if shutil.which(name)), None)
     if clang is None:
-        sys.exit("fuzz.py: there is no clang: apt-get install clang-16")
+        sys.exit("fuzz.py: there is no clang: apt-get install clang-22")
     subprocess.run(["cmake", "-G", "Ninja", "-B", BUILD, "-S", ROOT, f"-DCMAKE_C_COMPILER={clang}",
                     f"-DCMAKE_CXX_COMPILER={clang.replace('clang', 'clang++')}", "-DCMAKE_BUILD_TYPE=RelWithDebInfo",
                     "-DTERSUM_SANITIZE=address,undefined,fuzzer-no-link", "-DTERSUM_CUDA=OFF", "-DTERSUM_TOOLS=OFF",

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Installs what building Tersum needs, on Debian 12, Ubuntu 24.04 and newer ones. It names the packages first. On any Linux
-# it does nothing if the compiler and the libraries are there, from whatever source.
+# it does nothing if the compiler and the libraries are there, from whatever source. It does not replace a g++ older than 16
+# or a CMake older than 4.4, and says where to get them.
 # `scripts/setup.sh tests` installs the launchers that the tests start, too: some 200 MB; `scripts/setup.sh compare`
 # what bench/compare.py measures beside Tersum; `scripts/setup.sh rdma` what scripts/test_soft_roce.sh needs.
 # Those for the tests include sshd, which the distribution may start as a service; the tests start their own.
@@ -23,7 +24,7 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ "${1:-}" != rdma ] || packages+=(qemu-system-x86 busybox-static ibverbs-providers kmod)
 [ "${1:-}" != plots ] || packages=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
 # The same from conda-forge, for users without root or apt.
-conda_forge="cxx-compiler c-compiler cmake ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
+conda_forge="gxx=16 cmake=4.4 ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
 conda_forge+=" fmt nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
 
 # suggest_conda_forge <what is wrong>
@@ -32,14 +33,15 @@ suggest_conda_forge() {
     "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" >&2
 }
 
-# Ends the script. An older distribution has packages of the same names, which cannot build Tersum.
+# An older distribution has packages of the same names, which cannot build Tersum.
 check_releases() {
   local cmake compiler
-  [[ $wanted =~ ^(tests)?$ ]] || exit 0
+  [[ $wanted =~ ^(tests)?$ ]] || return 0
   cmake=$(cmake --version 2> /dev/null | sed -n 's/^cmake version //p') || true
   compiler=$("${CXX:-c++}" -dumpversion 2> /dev/null) || true
-  printf '%s\n' 3.25 "${cmake:-3.25}" | sort -VC && printf '%s\n' 12 "${compiler:-12}" | sort -VC && exit 0
-  suggest_conda_forge "setup.sh: Tersum needs CMake 3.25 and g++ 12, and this system has $cmake and $compiler"
+  printf '%s\n' 4.4 "${cmake:-4.4}" | sort -VC && printf '%s\n' 16 "${compiler:-16}" | sort -VC && return 0
+  echo "setup.sh: Tersum needs CMake 4.4 and g++ 16, and this system has ${cmake:-no CMake} and ${compiler:-no g++}" >&2
+  suggest_conda_forge "setup.sh: if you have newer ones, put them first in PATH, or name the compiler in CXX"
   exit 1
 }
 
@@ -48,7 +50,8 @@ for package in "${packages[@]}"; do
   status=$(dpkg-query -W -f='${db:Status-Status}' "$package" 2> /dev/null || true)
   [ "$status" = installed ] || missing+=("$package")
 done
-[ ${#missing[@]} -gt 0 ] || check_releases
+check_releases
+[ ${#missing[@]} -gt 0 ] || exit 0
 
 # Whether CMake finds all that it needs, and Python can make an environment. If not, it prints the reason.
 can_build() {

@@ -49,33 +49,35 @@ for python in "${torches[@]}"; do
   "$python" -c 'import torch' || fail "--torch needs a Python that has PyTorch, and $python has none"
 done
 
-# CUDA 12 runs on drivers from 550 on, beside any build of PyTorch. CUDA 13 would need 580.
-packages=("gxx_impl_$platform=12" "sysroot_$platform=2.28"
-  cuda-version=12.9 cuda-nvcc-impl cuda-cudart-static cuda-nvtx-dev cuda-driver-dev
-  libboost-devel=1.84 libhwy=1.2 zstd spdlog=1.15 fmt nlohmann_json cli11 openssl=3
-  cmake ninja pkg-config ccache python=3.12 pip scikit-build-core auditwheel patchelf wheel)
+packages=("gxx_impl_$platform=16" "sysroot_$platform=2.28"
+  libboost-devel=1.91 libhwy=1.4 zstd spdlog=1.17 fmt nlohmann_json cli11 openssl=3
+  'cmake>=4.4' ninja pkg-config ccache python=3.12 pip scikit-build-core auditwheel patchelf wheel)
+# CUDA 12 runs on drivers from 550 on, beside any build of PyTorch. CUDA 13 would need 580. Its nvcc takes g++ up to 14.
+cuda_packages=("gxx_impl_$platform=14" "sysroot_$platform=2.28"
+  cuda-version=12.9 cuda-nvcc-impl cuda-cudart-static cuda-nvtx-dev cuda-driver-dev)
 # The wheel is linked against the oldest that it may meet, and so runs with all newer ones.
 oldest_libstdcxx=libstdcxx-ng=7.5 oldest_ucx=ucx=1.13.1
 
 work=$PWD/build/wheel
-tools=$work/tools oldest=$work/oldest
+tools=$work/tools cuda=$work/cuda oldest=$work/oldest
 compiler=$tools/bin/$machine-conda-linux-gnu
 mkdir -p "$work" dist
 
 # is_new NAME TEXT: whether TEXT differs from what the last run has written into the file NAME.
 is_new() { [ "$(cat "$work/$1" 2> /dev/null)" != "$2" ]; }
 
-wanted="${packages[*]} $oldest_libstdcxx $oldest_ucx"
+wanted="${packages[*]} ${cuda_packages[*]} $oldest_libstdcxx $oldest_ucx"
 if is_new packages.txt "$wanted"; then
   command -v micromamba > /dev/null ||
     fail "micromamba is not in PATH; it is one file, and needs no root. Or build for this machine alone: pip install ."
   echo "== Fetching compilers and libraries"
-  rm -rf "$tools" "$oldest" "$work/cmake" "$work/packages.txt"
+  rm -rf "$tools" "$cuda" "$oldest" "$work/cmake" "$work/packages.txt"
   fetch() {
     scripts/common/progress.sh "$work/fetch.log" micromamba "$1" --yes --override-channels --channel conda-forge "${@:2}" ||
       fail "micromamba has failed: $(tail -n 10 "$work/fetch.log")"
   }
   fetch create --prefix "$tools" "${packages[@]}"
+  fetch create --prefix "$cuda" "${cuda_packages[@]}"
   fetch create --prefix "$oldest" "$oldest_libstdcxx"
   fetch install --prefix "$oldest" --no-deps "$oldest_ucx"  # without its CUDA 11
   echo "$wanted" > "$work/packages.txt"
@@ -88,11 +90,11 @@ echo "GROUP(\"$oldest/lib/libstdc++.so.6\" \"$("$compiler-g++" -print-file-name=
   > "$work/link/libstdc++.so"
 
 unset CFLAGS CXXFLAGS CUDAFLAGS CPATH LIBRARY_PATH PKG_CONFIG_PATH CUDA_PATH
-export CC=$compiler-gcc CXX=$compiler-g++ CUDAHOSTCXX=$compiler-g++ CUDAARCHS=${CUDAARCHS:-all}
+export CC=$compiler-gcc CXX=$compiler-g++ CUDAHOSTCXX=$cuda/bin/${compiler##*/}-g++ CUDAARCHS=${CUDAARCHS:-all}
 export LDFLAGS="-L$work/link -Wl,--as-needed,--allow-shlib-undefined" PKG_CONFIG_LIBDIR=$tools/lib/pkgconfig
 options=(-DTERSUM_CUDA=ON -DTERSUM_SPDLOG_HEADER_ONLY=ON
   "-DCMAKE_PREFIX_PATH=$tools" -DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=OFF "-Ducx_ROOT=$oldest"
-  "-DCUDAToolkit_ROOT=$tools/targets/$cuda_target" "-DCMAKE_CUDA_COMPILER=$tools/bin/nvcc" -DCUDAToolkit_rt_LIBRARY=rt
+  "-DCUDAToolkit_ROOT=$cuda/targets/$cuda_target" "-DCMAKE_CUDA_COMPILER=$cuda/bin/nvcc" -DCUDAToolkit_rt_LIBRARY=rt
   "-DCMAKE_CUDA_FLAGS=-Xfatbin=-compress-all --compress-mode=size" "${options[@]}")
 if is_new options.txt "$CUDAARCHS ${options[*]}"; then  # CMake would remember the old ones
   rm -rf "$work/cmake"

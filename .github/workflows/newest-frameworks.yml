@@ -25,4 +25,5 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchain
       - run: bash scripts/test_releases.sh ${{ matrix.releases }}

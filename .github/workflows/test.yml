@@ -31,6 +31,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchain
       - uses: mamba-org/setup-micromamba@v2  # for actionlint
         with:
           init-shell: none

@@ -17,6 +17,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: ./.github/actions/toolchain
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

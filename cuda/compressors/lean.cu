@@ -116,7 +116,7 @@ __global__ __launch_bounds__(kThreads,
   if (tile.left == 0) return;
   const bool had_fault = *job.fault != 0;
   bool is_right = true;
-  const auto store = [&](const float(&x)[kBlock]) {
+  const auto store = [&](const float (&x)[kBlock]) {
     // Every warp sees every header, and any body is valid: so no pass has to check first.
     if (!is_right && own_block() == 0) report_fault(job.fault, DecodeStatus::kHeader);
     if (__ballot_sync(kAllLanes, had_fault || !is_right) == 0)
@@ -128,7 +128,7 @@ __global__ __launch_bounds__(kThreads,
     for (float& value : sum) value = -0.0f;  // adding to it changes no bit
     if (job.sum.add) lean_tile::load(tile, stages[warp], sum);
     for (std::size_t index = 0; index < job.sum.payloads; ++index) {
-      decode_payload<Codec>(job, index, places[warp], is_right, [&](const float(&x)[kBlock]) {
+      decode_payload<Codec>(job, index, places[warp], is_right, [&](const float (&x)[kBlock]) {
 #pragma unroll
         for (int i = 0; i < kBlock; ++i) sum[i] = __fadd_rn(sum[i], x[i]);
       });

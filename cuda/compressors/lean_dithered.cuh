@@ -87,9 +87,7 @@ struct DitheredCodec {
   }
 
   /// The block is not masked, and no element of it can overflow.
-  static __device__ bool is_ordinary(const Coded& coded) {
-    return coded.step < lean::kHugeStep;
-  }
+  static __device__ bool is_ordinary(const Coded& coded) { return coded.step < lean::kHugeStep; }
 
   template <bool kIsOrdinary>
   static __device__ __forceinline__ void decode_block(Coded coded, int bits, const Places& places,

@@ -145,9 +145,7 @@ struct NarrowCodec {
   }
 
   /// The block has no zeros, and no element of it can overflow.
-  static __device__ bool is_ordinary(const Coded& coded) {
-    return coded.step < lean::kHugeStep;
-  }
+  static __device__ bool is_ordinary(const Coded& coded) { return coded.step < lean::kHugeStep; }
 
   template <bool kIsOrdinary>
   static __device__ __forceinline__ void decode_block(const Coded& coded, int bits,

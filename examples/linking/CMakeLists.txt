@@ -1,5 +1,5 @@
 # A project of its own, which needs only an installed Tersum: see docs/guide/linking.md.
-cmake_minimum_required(VERSION 3.20)
+cmake_minimum_required(VERSION 4.4)
 project(trainers C CXX)
 
 find_package(tersum REQUIRED)

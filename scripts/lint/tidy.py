@@ -8,6 +8,7 @@ checked in this way, and finally each source by itself. Input that has passed is
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import os
 import re
@@ -31,6 +32,13 @@ torch = importlib.util.find_spec("torch").submodule_search_locations[0]
 print(f"{torch}/include", f"{torch}/include/torch/csrc/api/include", sep="\\n")
 print(sysconfig.get_path("include"))
 """
+
+
+@functools.cache
+def _folder_of_gcc() -> Path:
+    """Leads to the standard library of `c++`. Clang would take that of the distribution's g++."""
+    libgcc = subprocess.check_output(["c++", "-print-libgcc-file-name"], text=True)
+    return Path(libgcc.strip()).resolve().parent
 
 
 class TidyCheck(Check):
@@ -66,7 +74,8 @@ class TidyCheck(Check):
     def _findings_in(self, file: str, *flags: str) -> str:
         """Runs clang-tidy on one file."""
         options = ["--quiet", "--config-file=.clang-tidy", f"--header-filter={self._reported}"]
-        return Check(self.name, [self._tool, *options, file, "--", *flags, *self._flags]).run()
+        flags = (f"--gcc-install-dir={_folder_of_gcc()}", *flags, *self._flags)
+        return Check(self.name, [self._tool, *options, file, "--", *flags]).run()
 
     def _findings_together(self) -> str:
         """Runs clang-tidy on one file with the text of all."""
@@ -153,7 +162,7 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
         elif extra is None:
             yield Check(name, problem=f"needs PyTorch's headers; install torch for {python}")
         else:
-            dialect = ["-xc", "-std=gnu11"] if suffix == ".c" else ["-xc++", "-std=c++20"]
+            dialect = ["-xc", "-std=gnu23"] if suffix == ".c" else ["-xc++", "-std=c++23"]
             flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
             if file.startswith("bench/"):  # Those for GPUs borrow helpers of the tests.
                 flags.append(f"-I{ROOT / 'tests'}")

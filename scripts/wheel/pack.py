@@ -131,7 +131,8 @@ def forget_openssl_folder(root: Path, tools: Path) -> None:
 
 def licences_of(work: Path, name: str) -> Path:
     """A folder with the licences of a package of conda-forge, named for it and its version."""
-    package = json.loads(only(work, f"*/conda-meta/{name}-[0-9]*.json").read_bytes())
+    prefix = "cuda" if name.startswith("cuda-") else "oldest" if name == "ucx" else "tools"
+    package = json.loads(only(work, f"{prefix}/conda-meta/{name}-[0-9]*.json").read_bytes())
     texts = Path(package["link"]["source"], "info/licenses")
     kept = work / "licences" / f"{package['name']}-{package['version']}"
     if not kept.is_dir():  # micromamba's cache may be gone by the next run
@@ -180,7 +181,7 @@ def add_licences(work: Path, root: Path, pythons: list[str]) -> list[str]:
             shutil.copy(text, bundled / name)
     for name, header in NOTICES.items():
         (bundled / name).mkdir()
-        notice = notice_of(only(work, f"tools/targets/*/include/{header}"))
+        notice = notice_of(only(work, f"cuda/targets/*/include/{header}"))
         (bundled / name / "NOTICE").write_text(notice + "\n", encoding="utf-8")
     for python in pythons:
         add_module_licences(work, bundled, python)

@@ -26,7 +26,7 @@ std::string without_unit(std::string name) {
 bool share_a_stem(std::string_view a, std::string_view b) {
   constexpr std::size_t kStem = 6;
   const auto is_long_word = [](std::string_view name) {
-    return name.size() >= kStem && name.find('_') == std::string_view::npos;
+    return name.size() >= kStem && !name.contains('_');
   };
   return is_long_word(a) && is_long_word(b) && a.starts_with(b.substr(0, kStem));
 }

@@ -87,7 +87,7 @@ void write_while_it_reads(int descriptor, mode_t kind, std::string_view text) no
 }  // namespace
 
 void write_to_standard_error(std::string_view text) noexcept {
-  struct stat about {};
+  struct stat about{};
   if (::fstat(STDERR_FILENO, &about) != 0 || !is_standard_error(about)) return;
   // O_NONBLOCK on descriptor 2 itself would change it for all who share it.
   const bool may_block = S_ISFIFO(about.st_mode) || ::isatty(STDERR_FILENO) == 1;

@@ -32,7 +32,7 @@ DeltaMemory::DeltaMemory(const std::vector<int>& host_ids, int rank, std::uint64
       is_silent_(rank != 0 || hosts_.count() == 1) {
   const auto ranks = static_cast<int>(ranks_);
   std::vector<runtime::Route> routes(ranks_);
-  for (int owner = 0; runtime::Route & route : routes) hosts_.spread_from(owner++, route);
+  for (int owner = 0; runtime::Route& route : routes) hosts_.spread_from(owner++, route);
   const auto holder_of = [&](int owner) {
     const int from = routes[static_cast<std::size_t>(owner)].result_from;
     return owner != rank && hosts_.together(rank, from) ? from : rank;

@@ -47,7 +47,7 @@ LastingExchange::LastingExchange(const Communicator& alone, std::vector<Gradient
   for (std::size_t g = 0; g < gradients_.size(); ++g) {
     const Compressor& method = *plan.gradients[g].method;
     parts_[g].momentum = compressors::momentum_of(method);
-    parts_[g].first_step_with_estimates = method.spec().find("+ef21") != std::string::npos
+    parts_[g].first_step_with_estimates = method.spec().contains("+ef21")
                                               ? method.traits().dense_steps
                                               : std::numeric_limits<std::uint64_t>::max();
     if (!parts_[g].is_on_device || !runtime::has_device_form(method)) continue;

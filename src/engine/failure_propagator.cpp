@@ -248,8 +248,7 @@ void FailurePropagator::apply_notice(const transport::Key& key, const Status& st
   auto group = it->second;
   if (key.operation == kWholeGroup) {
     fail_group(*group, status, false);
-  } else if (status.code() == Code::Mismatch &&
-             status.message().find(kYourSpec) != std::string::npos) {
+  } else if (status.code() == Code::Mismatch && status.message().contains(kYourSpec)) {
     complete_mismatch(*group, key, status.message());
   } else {
     fail_operation(*group, key, status, false);

@@ -1,9 +1,6 @@
 // Task: a lazily started coroutine with one awaiter. The engine is the only executor: a task runs
 // on the engine's thread, and is resumed by it when a transfer or an offloaded computation has
 // ended.
-//
-// g++ 12 mishandles some temporaries inside co_await expressions (braced aggregates, lambdas with
-// captures): name such objects first.
 #pragma once
 
 #include <coroutine>

@@ -31,7 +31,7 @@ std::vector<Transfer> give_notice(Operation& op, const SliceJob& job, const Slic
     return notices;
   }
   for (const int peer : shares.peers)
-    if (std::ranges::find(shares.all, peer, &SliceShare::holder) == shares.all.end()) tell(peer);
+    if (!std::ranges::contains(shares.all, peer, &SliceShare::holder)) tell(peer);
   if (shares.own->count > 0) return notices;
   for (const int holder : own_holders(job, shares)) {
     if (holder == op.rank()) continue;

@@ -25,7 +25,7 @@ class InsideHostMemory final : public InsideHost {
  private:
   /// Where the share's parts lie if they follow each other, as in a framework's bucket; else null.
   template <class Pointer>
-  Pointer one_run(const SliceShare& share, Pointer SlicePart::*place) const {
+  Pointer one_run(const SliceShare& share, Pointer SlicePart::* place) const {
     if (share.parts.empty()) return nullptr;
     const Pointer first = share.parts.front().*place;
     auto next = reinterpret_cast<std::uintptr_t>(first);
@@ -38,7 +38,7 @@ class InsideHostMemory final : public InsideHost {
 
   /// The share's gradients or results as one message.
   template <class Pointer>
-  Task<ConstBuffer> packed(const SliceShare& share, Pointer SlicePart::*place) {
+  Task<ConstBuffer> packed(const SliceShare& share, Pointer SlicePart::* place) {
     const std::size_t bytes = share.count * element_;
     if (const Pointer run = one_run(share, place); run != nullptr || bytes == 0)
       co_return read_view(run, 0, bytes);

@@ -29,7 +29,7 @@ void log_once(const Logger& log, LogLevel level, const std::string& topic,
 }
 
 bool registry_says(const Compressor& method, std::string_view need) {
-  return compressors::needs_of(method.traits().name).find(need) != std::string_view::npos;
+  return compressors::needs_of(method.traits().name).contains(need);
 }
 
 /// Returns the rank of a low-rank method, and nothing for any other.

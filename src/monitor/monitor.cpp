@@ -29,7 +29,7 @@ constexpr int kListeners = 2;
 
 std::vector<int> all_ranks(const runtime::Engine& engine) {
   std::vector<int> ranks(engine.options().hosts.size());
-  std::iota(ranks.begin(), ranks.end(), 0);
+  std::ranges::iota(ranks, 0);
   return ranks;
 }
 

@@ -71,10 +71,9 @@ StepCost measure_steps(Communicator& communicator, ExchangeOptions options, std:
   times.push_back(static_cast<double>(exchange.statistics().sent_bytes) / (steps + 1));
   communicator.all_reduce(times.data(), times.data(), times.size(), DType::Float64, ReduceOp::Max)
       .wait();
-  const double sent = times.back();
-  times.pop_back();
-  std::ranges::sort(times);
-  return {times[times.size() / 2], sent};
+  const std::span of_steps = std::span(times).first(times.size() - 1);
+  std::ranges::sort(of_steps);
+  return {of_steps[of_steps.size() / 2], times.back()};
 }
 
 ExchangeCost measure_exchange(Communicator& communicator, const std::string& compressor,

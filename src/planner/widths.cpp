@@ -15,7 +15,7 @@ constexpr int kWidestLean = 4;
 
 int lean_bits(const std::string& spec) {
   // Costs may be those of made-up names, which make no compressor.
-  if (spec.find("lean") == std::string::npos && spec.find("preset") == std::string::npos) return 0;
+  if (!spec.contains("lean") && !spec.contains("preset")) return 0;
   const std::string full = make_compressor(spec)->spec();
   if (!full.starts_with(kLeanPrefix)) return 0;
   const std::string rest = full.substr(kLeanPrefix.size() + 1);

@@ -60,7 +60,7 @@ std::vector<ControlGroup> groups_of(const std::string& controller,
     const std::size_t first = line.find(':') + 1, second = line.find(':', first);
     const std::string controllers = "," + line.substr(first, second - first) + ",";
     const bool is_second = line.starts_with("0::");
-    if (!is_second && controllers.find("," + controller + ",") == std::string::npos) continue;
+    if (!is_second && !controllers.contains("," + controller + ",")) continue;
     std::filesystem::path group = is_second ? cgroup : cgroup / controller;
     for (const auto& part : std::filesystem::path(line.substr(second + 1)).relative_path())
       groups.push_back({group /= part, is_second});

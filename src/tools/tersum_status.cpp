@@ -84,7 +84,7 @@ Answer ask(const std::string& host, std::uint16_t port, const std::string& secre
     return {read_report(context, *enrolled.link)};
   } catch (const tersum::Error& error) {  // a stopped rank, another job, or another program
     const auto is_for = [&](control::Refusal refusal) {
-      return error.status().message().find(to_string(refusal)) != std::string::npos;
+      return error.status().message().contains(to_string(refusal));
     };
     return {{}, is_for(control::Refusal::Secret), is_for(control::Refusal::User)};
   }
@@ -151,7 +151,7 @@ std::vector<std::string> secrets_to_try(const tersum::Config& config) {
 Json ask_all(const std::string& place, const tersum::Config& config) {
   boost::system::error_code is_no_address;
   (void)boost::asio::ip::make_address(place, is_no_address);
-  const bool has_port = is_no_address && place.find(':') != std::string::npos;
+  const bool has_port = is_no_address && place.contains(':');
   const auto [host, first] = has_port
                                  ? tersum::transport::parse_endpoint(place)
                                  : std::pair(place, static_cast<std::uint16_t>(config.status_port));

@@ -87,11 +87,8 @@ TEST_F(SizeLimit, OfCheckpoints) {
   const Communicator alone = make_local_world(1, config).front();
   std::vector<float> weight(4);
   expect_too_large([&] { GradientExchange(alone, {{"weight", 4}}).load(bytes); }, "limit is 4 TiB");
-  expect_too_large(
-      [&] {
-        ModelSync(alone, {{"weight", weight}}, "local").load(bytes);
-      },
-      "limit is 4 TiB");
+  expect_too_large([&] { ModelSync(alone, {{"weight", weight}}, "local").load(bytes); },
+                   "limit is 4 TiB");
   ::munmap(page, 4096);
 }
 

@@ -130,7 +130,7 @@ def test_cmake_prefers_the_ucx_of_hpcx(tmp_path):
         (prefix / name).parent.mkdir(parents=True, exist_ok=True)
         (prefix / name).touch()
     (tmp_path / "CMakeLists.txt").write_text(
-        "cmake_minimum_required(VERSION 3.25)\nproject(p C)\nfind_package(ucx MODULE REQUIRED)\n"
+        "cmake_minimum_required(VERSION 4.4)\nproject(p C)\nfind_package(ucx MODULE REQUIRED)\n"
     )
     options = ["-S", tmp_path, "-B", tmp_path / "build", f"-DCMAKE_MODULE_PATH={ROOT}/cmake"]
     done = run("cmake", "-G", "Ninja", *options, HPCX_UCX_DIR=prefix)

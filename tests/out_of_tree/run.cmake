@@ -2,7 +2,7 @@
 #   cmake -DEXAMPLE=threshold -DTERSUM_PREFIX=<install prefix> -DWORK_DIR=<scratch folder> [-DCMAKE_GENERATOR_NAME=Ninja]
 #         [-DEXTRA_CACHE_ARGS=-DX=1;-DY=2] -P run.cmake
 # Fails with the output of the step that failed.
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 foreach(variable EXAMPLE TERSUM_PREFIX WORK_DIR)
   if(NOT DEFINED ${variable})
     message(FATAL_ERROR "give -D${variable}=...")

@@ -28,7 +28,7 @@ quick = load("bench/gpu_quick.py")
 def choose(folder, wanted, cards, known):
     script = folder / "choose.cmake"
     script.write_text(
-        "cmake_minimum_required(VERSION 3.25)\n"
+        "cmake_minimum_required(VERSION 4.4)\n"
         f'include("{ROOT}/cmake/TersumCudaArchitectures.cmake")\n'
         f'tersum_choose_architectures(chosen "{wanted}" "{cards}" "{known}")\n'
         'message(STATUS "chosen=${chosen}")\n'
@@ -60,6 +60,27 @@ def test_cards_that_cannot_be_built_for_are_refused_with_the_cure(tmp_path, want
     result = choose(tmp_path, wanted, "", CUDA_12_5)
     assert result.returncode != 0
     assert says in " ".join(result.stderr.split())
+
+
+@pytest.mark.parametrize(
+    ("taken", "chosen"),
+    [("c++ g++-14", "c++"), ("g++-12 g++-13 g++-14", "g++-14"), ("g++-12", "g++-12"), ("", "")],
+)
+def test_nvcc_gets_the_newest_host_compiler_that_it_takes(tmp_path, taken, chosen):
+    programs = dict.fromkeys(["c++", "g++-12", "g++-14", "g++-15"], "")
+    programs["nvcc"] = f'case " {taken} " in *" ${{2##*/}} "*) ;; *) exit 1 ;; esac'
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (script := tmp_path / "choose.cmake").write_text(
+        "cmake_minimum_required(VERSION 4.4)\n"
+        f'set(ENV{{PATH}} "{tmp_path}")\n'
+        f'include("{ROOT}/cmake/TersumCudaHostCompiler.cmake")\n'
+        f'tersum_cuda_host_compiler(chosen "{tmp_path}/nvcc" "{tmp_path}/c++")\n'
+        'message(STATUS "${chosen}")\n'
+    )
+    said = subprocess.check_output(["cmake", "-P", script], text=True)
+    assert said == f"-- {chosen and tmp_path / chosen}\n"
 
 
 def is_running(pid):

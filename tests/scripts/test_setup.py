@@ -59,11 +59,12 @@ def test_where_it_cannot_install_it_names_the_lack_and_conda_forge(setup, system
     assert command in (ROOT / "docs/reference/building.md").read_text().replace("\\\n    ", "")
 
 
-@pytest.mark.parametrize(("cmake", "compiler"), [("3.22.1", "12"), ("3.28.3", "11")])
-def test_a_distribution_that_is_too_old_is_named(setup, cmake, compiler):
+@pytest.mark.parametrize(("cmake", "compiler"), [("4.3.2", "16"), ("4.10.0", "15.2.0")])
+def test_tools_that_are_too_old_are_named_before_anything_is_installed(setup, cmake, compiler):
     programs = {"cmake": f"echo cmake version {cmake}", "c++": f"echo {compiler}"}
-    status, output, _ = setup({**programs, "dpkg-query": "printf installed"})
-    assert status == 1 and f"has {cmake} and {compiler}" in output and "micromamba" in output
+    status, output, calls = setup({**programs, **APT, **SUDO})
+    assert (status, calls) == (1, "")
+    assert f"has {cmake} and {compiler}" in output and "micromamba" in output
 
 
 def test_the_full_tests_go_on_without_their_launchers(setup):

@@ -46,8 +46,6 @@ RULES = [
     (r"#if TERSUM_CUDA_ARCH >= (\d+)(.*?)#endif", by_architecture),
     (r"#ifdef __CUDA(?:CC|_ARCH)__", "#if 1"),
     (re.escape(POLLING_LOOP), POLLING_LOOP.replace("++tries", "tries = simgpu::next_poll(tries)")),
-    # g++ 12 crashes where a template names an enumerator through a class's `using enum`.
-    (r"DecodeStatus::(k[A-Z])", r"DecodeStatus::Fault::\1"),
 ]
 
 

@@ -240,8 +240,7 @@ TEST(Task, MovingHandsTheFrameOver) {
   EXPECT_EQ(living, 0);
 }
 
-// What g++ 12 gets wrong when such objects are temporaries inside a co_await expression. Named
-// first, they live exactly once; the address sanitizer watches.
+// Temporaries inside a co_await expression live exactly once; the address sanitizer watches.
 
 struct Aggregate {
   std::array<std::uint64_t, 4> words;
@@ -253,15 +252,13 @@ Task<int> consume(Aggregate aggregate, Gate& gate) {
   co_return static_cast<int>(aggregate.words[3]) + *aggregate.owner;
 }
 
-TEST(Task, NamedAggregatesSurviveASuspension) {
+TEST(Task, AggregatesSurviveASuspension) {
   Gate gate;
   Outcome outcome;
   int got = 0;
   auto owner = std::make_shared<int>(5);
   auto body = [](Gate& at, std::shared_ptr<int> shared, int& to) -> Task<> {
-    const Aggregate aggregate{{1, 2, 3, 4}, std::move(shared)};
-    Task<int> task = consume(aggregate, at);
-    to = co_await task;
+    to = co_await consume(Aggregate{{1, 2, 3, 4}, std::move(shared)}, at);
   };
   run(body(gate, owner, got), outcome);
   EXPECT_GT(owner.use_count(), 1);
@@ -283,16 +280,14 @@ class Later {
   std::function<void()> function_;
 };
 
-TEST(Task, NamedLambdasWithCapturesSurviveASuspension) {
+TEST(Task, LambdasWithCapturesSurviveASuspension) {
   Gate gate;
   Outcome outcome;
   std::string got;
   auto owner = std::make_shared<int>(3);
   auto body = [](Gate& at, std::shared_ptr<int> shared, std::string& to) -> Task<> {
     const std::string long_text(100, 'x');
-    auto later =
-        Later(at, [&to, shared, text = long_text] { to = text + std::to_string(*shared); });
-    co_await later;
+    co_await Later(at, [&to, shared, text = long_text] { to = text + std::to_string(*shared); });
   };
   run(body(gate, owner, got), outcome);
   EXPECT_EQ(got, "");

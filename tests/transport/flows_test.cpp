@@ -357,8 +357,7 @@ TEST_P(Flows, NonsenseOnOneBreaksThePeer) {
   for (std::size_t i = 0; i < lies.size(); ++i) {
     Transport& victim = *victims.emplace_back(make_socket_transport(options()));
     victim.connect(0, {victim.address(), liars[i].address()}, listeners[i]);
-    liars[i].enter(
-        victim, [&] { victim.progress(); }, 1);
+    liars[i].enter(victim, [&] { victim.progress(); }, 1);
     liars[i].say(&lies[i], sizeof(PieceHeader));
   }
   ASSERT_TRUE(job.pump([&] {

@@ -37,7 +37,7 @@ static_assert(std::has_unique_object_representations_v<FileAnnouncement>);
 
 FileAnnouncement announce_file(int file) {
   FileAnnouncement own;
-  struct stat about {};
+  struct stat about{};
   if (::fstat(file, &about) == 0) own = {::getpid(), file, about.st_dev, about.st_ino};
   if (::stat("/proc/self/ns/net", &about) == 0) own.network = about.st_ino;
   return own;
@@ -60,7 +60,7 @@ bool is_refused_by_proc(const FileAnnouncement& file) {
   const std::string path =
       "/proc/" + std::to_string(file.process) + "/fd/" + std::to_string(file.descriptor);
   // In another PID namespace that path may belong to any process, so look before opening it.
-  struct stat about {};
+  struct stat about{};
   if (::stat(path.c_str(), &about) != 0 || !file.describes(about)) return true;
   const Descriptor opened(::open(path.c_str(), O_RDWR | O_CLOEXEC));
   return !opened && !out_of_descriptors(errno);
@@ -160,7 +160,7 @@ std::vector<Descriptor> pass_files(int file, const GatherBytes& gather) {
     const Descriptor connection(::accept4(inbox.get(), nullptr, nullptr, SOCK_CLOEXEC));
     if (!connection) break;
     Descriptor received = FileMessage().receive(connection);
-    struct stat about {};
+    struct stat about{};
     if (!received || ::fstat(received.get(), &about) != 0) continue;
     const auto owner = std::ranges::find_if(
         all, [&](const FileAnnouncement& peer) { return peer.describes(about); });

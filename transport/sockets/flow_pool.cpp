@@ -185,7 +185,8 @@ FlowPool::FlowPool(std::size_t threads) : has_threads_(threads > 0) {
 FlowPool::~FlowPool() {
   if (::getpid() == process_) return;
   // A child of fork() has none of the threads, and cannot wait for them.
-  for (auto& worker : workers_) [[maybe_unused]] const Worker* const left = worker.release();
+  for (auto& worker : workers_) [[maybe_unused]]
+    const Worker* const left = worker.release();
 }
 
 int FlowPool::descriptor() const noexcept {

@@ -23,7 +23,7 @@ bool looks_at_shapes(const Options& options) {
   const CompressorTraits& traits = compressor->traits();
   return traits.aggregation == Aggregation::Rounds &&
          (traits.wire_id >= kFirstForeignWireId ||
-          compressors::needs_of(traits.name).find("shape") != std::string_view::npos);
+          compressors::needs_of(traits.name).contains("shape"));
 }
 
 /// Returns the squarest matrix of `count` elements. If that is far from square, as for a prime

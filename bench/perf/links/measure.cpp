@@ -107,7 +107,7 @@ std::vector<double> time_exchanges(Communicator& communicator, const std::vector
                                    std::size_t bytes) {
   Probe probe(communicator, bytes);
   std::vector<std::size_t> ranks(static_cast<std::size_t>(communicator.size()));
-  std::iota(ranks.begin(), ranks.end(), 0);
+  std::ranges::iota(ranks, 0);
   std::vector<double> times_us(pairs.size());
   for (const std::vector<std::size_t>& round : rounds_of(pairs, ranks, pairs.size())) {
     communicator.barrier().wait();
@@ -130,7 +130,7 @@ std::vector<double> time_exchanges(Communicator& communicator, const std::vector
 std::vector<Link> measure_links(Communicator& communicator, const std::vector<Host>& hosts) {
   Survey survey(communicator, hosts);
   std::vector<std::size_t> chosen(survey.pairs());
-  std::iota(chosen.begin(), chosen.end(), 0);
+  std::ranges::iota(chosen, 0);
   double seconds_left = std::clamp(kWantedSeconds - survey.measure(chosen, kEndless),
                                    kFewestRetrySeconds, kMostRetrySeconds);
   std::vector<int> tries(survey.pairs(), 1);

@@ -151,7 +151,7 @@ std::vector<Value> values_of(const std::string& flag, const std::string& text,
 void choose_test(const std::string& word, Command& command) {
   const std::string file = std::filesystem::path(word).filename();
   const std::string wanted = file.substr(0, file.find("_perf"));
-  if (std::ranges::find(kTests, wanted) == kTests.end()) {
+  if (!std::ranges::contains(kTests, wanted)) {
     std::string names;
     for (const std::string_view name : kTests) names += ", " + std::string(name) + "_perf";
     throw UsageError("there is no test " + file + " here, but only " + names.substr(2));

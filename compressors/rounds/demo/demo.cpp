@@ -72,7 +72,7 @@ class Reader {
 /// Room for the transforms of one tile after the other.
 class Transforms {
  public:
-  Transforms() { std::iota(all_.begin(), all_.end(), std::uint8_t{0}); }
+  Transforms() { std::ranges::iota(all_, std::uint8_t{0}); }
 
   /// The coefficients of a tile, row after row. `corner` is its first element.
   std::span<const float> forward(const Tile& tile, const float* corner, std::size_t columns) {
@@ -86,8 +86,7 @@ class Transforms {
       std::copy(&values_[r * kSide], &values_[r * kSide + tile.width], &values_[r * tile.width]);
     const std::span found(values_.data(), tile.size());
     if (!std::isfinite(std::bit_cast<float>(kernels::max_magnitude(found.data(), found.size()))))
-      std::ranges::replace_if(
-          found, [](float x) { return !std::isfinite(x); }, kPoisonedScale);
+      std::ranges::replace_if(found, [](float x) { return !std::isfinite(x); }, kPoisonedScale);
     return found;
   }
 

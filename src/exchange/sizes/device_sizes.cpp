@@ -102,7 +102,7 @@ std::uint64_t device_state_bytes(const Compressor& compressor, std::uint64_t ele
                          compressor.make_state(1) || (reducer && reducer->make_state(1));
   if (!has_state) return 0;
   const bool keeps_more =
-      compressor.traits().sends_changes || compressor.spec().find("momentum") != std::string::npos;
+      compressor.traits().sends_changes || compressor.spec().contains("momentum");
   return kResiduals * elements * (keeps_more ? 2 : 1);
 }
 

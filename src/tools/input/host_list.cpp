@@ -29,7 +29,7 @@ class Entry {
   /// `place` begins the errors.
   Entry(std::string_view text, std::string place)
       : text_(compressors::with_plain_blanks(text)), place_(std::move(place)) {
-    if (text_.find(',') != std::string::npos) refuse("give each host a line, without commas");
+    if (text_.contains(',')) refuse("give each host a line, without commas");
     std::istringstream words(text_);
     std::string first;
     words >> first;
@@ -109,7 +109,7 @@ class Entry {
   void require_name(std::string_view name, const std::string& kind, std::string marks) const {
     marks += "._-";
     const auto fits = [&](char c) {
-      return std::isalnum(static_cast<unsigned char>(c)) != 0 || marks.find(c) != std::string::npos;
+      return std::isalnum(static_cast<unsigned char>(c)) != 0 || marks.contains(c);
     };
     if (name.empty() || name.size() > kLongestName || name.starts_with('-') ||
         !std::ranges::all_of(name, fits))

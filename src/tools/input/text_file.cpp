@@ -25,7 +25,7 @@ constexpr std::size_t kPieceBytes = std::size_t{1} << 16, kMostLineKiB = 64, kEx
 
 /// Returns a line that is text. A zero byte is valid UTF-8, but people do not type it.
 std::string decoded(std::string_view line, const std::string& path, int number) try {
-  if (line.find('\0') != std::string_view::npos) throw conv::conversion_error();
+  if (line.contains('\0')) throw conv::conversion_error();
   return conv::utf_to_utf<char>(line.data(), line.data() + line.size(), conv::stop);
 } catch (const conv::conversion_error&) {
   refuse_line(path, number,

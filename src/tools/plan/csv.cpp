@@ -70,7 +70,7 @@ std::optional<double> read_number(std::string_view cell, char decimal_mark) {
   cell = plain;
   if (cell.starts_with('+')) cell.remove_prefix(1);
   std::string text = take_grouped_digits(cell, decimal_mark);
-  if (cell.find(decimal_mark == '.' ? ',' : '.') != std::string_view::npos) return std::nullopt;
+  if (cell.contains(decimal_mark == '.' ? ',' : '.')) return std::nullopt;
   text += cell;
   std::ranges::replace(text, ',', '.');
   double value = 0;

@@ -73,7 +73,7 @@ class NamedCells {
                       ", whose mark may begin decimals or group thousands. Write it without the "
                       "mark, or with more or fewer than three decimals");
     const bool has_comma = decimal_mark_ == ',';
-    if (!value || (!has_comma && cell.find(',') != std::string::npos) || *value > 1e9 ||
+    if (!value || (!has_comma && cell.contains(',')) || *value > 1e9 ||
         *value < (may_be_zero ? 0 : 1e-9))
       refuse_evidence(column + " is " + compressors::quoted(cell) +
                       "; write a positive number up to 1e9, with a decimal " +

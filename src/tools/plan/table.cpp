@@ -174,8 +174,7 @@ std::vector<std::vector<double>> Table::numbers(const std::vector<NumberColumn>&
   }
   for (std::size_t i = 0; i < all && point.size() == comma.size(); ++i) {
     // Where commas separate cells, a point is a decimal point.
-    if (point[i] == comma[i] || (separator_ == ',' && cell(i).find(',') == std::string::npos))
-      continue;
+    if (point[i] == comma[i] || (separator_ == ',' && !cell(i).contains(','))) continue;
     refuse("'" + excerpt(cell(i)) +
                "' is ambiguous: its mark may begin decimals or group thousands. " +
                "Write it without the mark, or with more or fewer than three decimals",

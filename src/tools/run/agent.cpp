@@ -56,7 +56,7 @@ std::list<ReservedPort> reserve_ports(int count) {
 /// The address of a host as it stands before a port.
 std::string host_of(const Message& endpoint) {
   const std::string address = endpoint.at("address");
-  return address.find(':') == std::string::npos ? address : "[" + address + "]";
+  return address.contains(':') ? "[" + address + "]" : address;
 }
 
 std::string with_port(const Message& endpoint, int offset) {

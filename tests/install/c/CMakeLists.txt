@@ -1,5 +1,5 @@
 # A program in C: no C++ compiler is asked for.
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(program LANGUAGES C)
 find_package(tersum 2.0 CONFIG REQUIRED)
 add_executable(program program.c)

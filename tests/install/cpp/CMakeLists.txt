@@ -1,4 +1,4 @@
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(program LANGUAGES CXX)
 find_package(tersum 2.0 CONFIG REQUIRED)
 add_executable(program program.cpp)

@@ -1,6 +1,6 @@
 # A project of its own: build it against an installed Tersum with
 #   cmake -S . -B build -DCMAKE_PREFIX_PATH=<prefix> && cmake --build build && build/out_of_tree
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(out_of_tree LANGUAGES CXX)
 
 find_package(tersum CONFIG REQUIRED)

@@ -186,7 +186,7 @@ CUresult nothing_to_do(Arguments...) {
 
 // The cast holds each function to the signature in cuda.h.
 #define SIMGPU_ENTRY(name, function) \
-  { #name, reinterpret_cast < void*>(static_cast <decltype(&(name))>(function)) }
+  {#name, reinterpret_cast<void*>(static_cast<decltype(&(name))>(function))}
 
 const std::map<std::string, void*>& entry_points() {
   static const auto& functions = *new std::map<std::string, void*>{

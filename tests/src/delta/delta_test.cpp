@@ -188,7 +188,7 @@ struct Job {
     for (const Bytes& part : parts) all.insert(all.end(), part.begin(), part.end());
     return all;
   }
-  std::uint64_t sum(std::uint64_t DeltaStatistics::*counter) const {
+  std::uint64_t sum(std::uint64_t DeltaStatistics::* counter) const {
     std::uint64_t total = 0;
     for (const DeltaGather& one : gathers) total += one.statistics().*counter;
     return total;
@@ -370,9 +370,7 @@ TEST(DeltaGather, RefusesWhatItCannotDo) {
   EXPECT_EQ(code_of({}, output.data(), 100), Code::InvalidState);
   each_rank(2, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
-    EXPECT_EQ(thrown_by([&] {
-                DeltaGather(job.world[r], {{"w", 10 + r}});
-              }).code(),
+    EXPECT_EQ(thrown_by([&] { DeltaGather(job.world[r], {{"w", 10 + r}}); }).code(),
               Code::Mismatch);
   });
 }

@@ -73,14 +73,12 @@ TEST(DeltaPages, AreWrittenByAThreadOfTheirOwnOnTheCoresOfTheNode) {
   const auto core = static_cast<std::size_t>(::sched_getcpu());
   std::ofstream(nodes / "node3/cpulist") << core << ",5000-5003\n";
   cpu_set_t inside{};
-  EXPECT_TRUE(delta::run_on_node(
-      3, [&] { inside = affinity(); }, nodes));
+  EXPECT_TRUE(delta::run_on_node(3, [&] { inside = affinity(); }, nodes));
   EXPECT_TRUE(CPU_COUNT(&inside) == 1 && CPU_ISSET(core, &inside));
   const cpu_set_t after = affinity();
   EXPECT_TRUE(CPU_EQUAL(&before, &after));
   std::ofstream(nodes / "node3/cpulist") << "\n";  // a node that has only memory
-  EXPECT_FALSE(delta::run_on_node(
-      3, [] { ADD_FAILURE(); }, nodes));
+  EXPECT_FALSE(delta::run_on_node(3, [] { ADD_FAILURE(); }, nodes));
   std::filesystem::remove_all(nodes);
 }
 

@@ -82,7 +82,7 @@ struct GpuJob {
   void step() {
     for (Weights& part : parts) move_weights(part, 20, ++seed);
   }
-  std::uint64_t sum(std::uint64_t DeltaStatistics::*counter) const {
+  std::uint64_t sum(std::uint64_t DeltaStatistics::* counter) const {
     std::uint64_t total = 0;
     for (const DeltaGather& one : gathers) total += one.statistics().*counter;
     return total;

@@ -160,9 +160,7 @@ class PeerAccess : public testing::Test {
 #endif
     fs::create_directories(folder_);
   }
-  void TearDown() override {
-    fs::remove_all(folder_);
-  }
+  void TearDown() override { fs::remove_all(folder_); }
 
   Outcome run(const std::string& hosts, const std::string& work, Settings settings = {}) const {
     settings.insert(settings.end(), {"SIMGPU_DEVICES=4", "TERSUM_LOG=warn"});

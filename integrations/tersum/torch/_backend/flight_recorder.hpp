@@ -20,9 +20,7 @@ class HookedBackend : public c10d::Backend {
   ~HookedBackend() override;
 
 #if TERSUM_HAS_FLIGHT_RECORDER
-  bool supportsAbortHooks() const override {
-    return true;
-  }
+  bool supportsAbortHooks() const override { return true; }
   void registerAbortHook(std::int64_t id, c10d::AbortHook hook) override;
   void unregisterAbortHook(std::int64_t id) override;
 #endif
