@@ -1,4 +1,4 @@
-"""Provides uncompressed collectives on pytrees of arrays.
+"""Provides collectives on pytrees of arrays. By default they do not compress.
 
 All ranks must make the same calls in the same order, eagerly or inside `jit`.
 """
