@@ -43,6 +43,7 @@ RULES = [
         r"__shared__ ((?:typename )?[\w:]+) (\w+)([^;]*);",
         r"struct Shared_\2 { \1 value\3; }; auto& \2 = simgpu::shared_variable<Shared_\2>().value;",
     ),
+    (r"\b__noinline__ ", ""),  # A macro would break the attribute of that name in libstdc++.
     (r"#if TERSUM_CUDA_ARCH >= (\d+)(.*?)#endif", by_architecture),
     (r"#ifdef __CUDA(?:CC|_ARCH)__", "#if 1"),
     (re.escape(POLLING_LOOP), POLLING_LOOP.replace("++tries", "tries = simgpu::next_poll(tries)")),

@@ -19,7 +19,6 @@
 // CUDA's headers make nothing of __global__, __device__ and so on for other compilers.
 #undef __launch_bounds__
 #define __launch_bounds__(...)
-#define __noinline__
 
 // rewrite.py turns the #if that asks for it into an if.
 #define TERSUM_CUDA_ARCH simgpu::architecture()
