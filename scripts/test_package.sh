@@ -71,7 +71,7 @@ export PATH TORCH_EXTENSIONS_DIR=$build/extensions CCACHE_BASEDIR=$root
 step tools python -m pip install scikit-build-core pytest numpy
 install=(python -m pip install -v --no-build-isolation --config-settings "build-dir=$build/cmake")
 for option in "${options[@]}"; do install+=(--config-settings "cmake.define.${option#-D}"); done
-cp -r tests/python tests/install/test_{package,ucx}.py tests/harness/{rank_processes,ports}.py "$outside"
+cp -R tests/python tests/install/test_{package,ucx}.py tests/harness/{rank_processes,ports}.py "$outside"
 
 echo "== pip install ."
 step installed "${install[@]}" ".[compare]"
