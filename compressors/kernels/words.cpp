@@ -48,9 +48,9 @@ class ShortWords {
       const auto length = hn::TableLookupBytes(all_lengths, index);
       const auto two = hn::Or(low(d16, one), hn::Mul(high(d16, one), low(d16, power)));
       const auto of_two = hn::Add(low(d16, length), high(d16, length));
-      const auto four = hn::Or(low(d32, two), hn::Shl(high(d32, two), low(d32, of_two)));
+      const auto four = hn::Or(low(d32, two), hn::Shl(high(d32, two), shift(d32, of_two)));
       const auto of_four = hn::Add(low(d32, of_two), high(d32, of_two));
-      hn::Store(hn::Or(low(d64, four), hn::Shl(high(d64, four), low(d64, of_four))), d64,
+      hn::Store(hn::Or(low(d64, four), hn::Shl(high(d64, four), shift(d64, of_four))), d64,
                 words + i / 8);
       hn::Store(hn::SumsOf8(length), d64, lengths + i / 8);
     }
@@ -65,6 +65,11 @@ class ShortWords {
   template <class D, class V>
   static HWY_INLINE hn::Vec<D> high(D d, V both) {
     return hn::ShiftRight<4 * sizeof(hn::TFromD<D>)>(hn::BitCast(d, both));
+  }
+  // The low half, as a count that Shl() takes. That changes only the lengths of unused words.
+  template <class D, class V>
+  static HWY_INLINE hn::Vec<D> shift(D d, V both) {
+    return hn::And(hn::BitCast(d, both), hn::Set(d, 8 * sizeof(hn::TFromD<D>) - 1));
   }
 
   alignas(16) std::uint8_t bits_[16], lengths_[16], powers_[16];

@@ -11,7 +11,7 @@ int main(int count, char** arguments) {
   if (library == nullptr) return std::puts(::dlerror()), 1;
   const auto connect =
       reinterpret_cast<decltype(&tersum_connect)>(::dlsym(library, "tersum_connect"));
-  tersum_comm_t* comm = nullptr;
+  static tersum_comm_t* comm = nullptr;  // The leak sanitizer still sees it at the exit.
   if (connect == nullptr || connect(nullptr, &comm) != TERSUM_OK) return 2;
   ::dlclose(library);
   // The communicator's threads run in its code.
