@@ -121,6 +121,8 @@ def set_search_paths(root: Path) -> None:
             run("patchelf", "--force-rpath", "--set-rpath", f"$ORIGIN/../lib:{bundled}", file)
         else:
             run("patchelf", "--set-rpath", f"{bundled}:$ORIGIN/../../libucx/lib", file)
+    # The compiler of conda-forge has put its own folder there.
+    run("patchelf", "--set-rpath", "$ORIGIN", root / "tersum/lib/libtersum_tensorflow.so")
 
 
 def forget_openssl_folder(root: Path, tools: Path) -> None:

@@ -209,6 +209,9 @@ def checks_of_contents(wheel: Path, _: Path) -> Iterator[str]:
         others = [name for name in with_gpu_code if not name.startswith("tersum/lib/libtersum.so.")]
         expect(not others, f"GPU code is in {others}")
         yield "no program repeats the library's GPU code"
+        searching = [name for name in names if b"/wheel/tools/lib\0" in archive.read(name)]
+        expect(not searching, f"{searching} would load libraries from the build's folder")
+        yield "no run path leads to the build's folder"
     expect("tersum/lib/libtersum_tensorflow.so" in names, "it lacks the operator for TensorFlow")
     licences = {name.split("/")[3] for name in names if "/licenses/bundled/" in name}
     has_module = any("/_ready/" in name for name in names)
