@@ -1,7 +1,7 @@
 # Examples see the public interface only, as a user's program does.
 option(TERSUM_EXAMPLES_NATIVE "Compile the examples' maths for this machine's processor" ON)
-find_package(Eigen3 3.4 REQUIRED NO_MODULE)  # dense algebra
-find_package(ZLIB REQUIRED)                  # .gz files
+find_package(Eigen3 REQUIRED NO_MODULE)  # dense algebra: 3.4 or 5, each of which refuses a request for the other
+find_package(ZLIB REQUIRED)              # .gz files
 
 add_executable(quick_start quick_start.cpp)
 target_link_libraries(quick_start PRIVATE tersum::tersum tersum_options)

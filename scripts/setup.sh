@@ -24,13 +24,14 @@ other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ "${1:-}" != rdma ] || packages+=(qemu-system-x86 busybox-static ibverbs-providers kmod)
 [ "${1:-}" != plots ] || packages=(python3-matplotlib)  # scripts/demo.sh asks for it if pip cannot get it
 # The same from conda-forge, for users without root or apt.
-conda_forge="gxx=16 cmake=4.4 ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog"
+conda_forge="gxx=16 cmake=4.4 ninja ccache pkg-config python=3.12 libboost-devel openssl libhwy zstd spdlog=1.17"
 conda_forge+=" fmt nlohmann_json cli11 eigen zlib gtest gmock benchmark ucx"
 
 # suggest_conda_forge <what is wrong>
 suggest_conda_forge() {
   printf '%s\n' "$1" "setup.sh: conda-forge has the compiler and all libraries, and needs no root:" \
-    "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" >&2
+    "  micromamba create -n tersum -c conda-forge $conda_forge" "  micromamba activate tersum" \
+    '  export CMAKE_PREFIX_PATH=$CONDA_PREFIX' >&2
 }
 
 # An older distribution has packages of the same names, which cannot build Tersum.
