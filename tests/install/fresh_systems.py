@@ -199,7 +199,7 @@ def uses_ucx(run: Run, folder: str | Path, orders: Sequence[str] = ORDERS) -> st
     return str(folder)
 
 
-def checks_of_contents(wheel: Path, _: Path) -> Iterator[str]:
+def checks_of_contents(wheel: Path, folder: Path) -> Iterator[str]:
     megabytes = wheel.stat().st_size / 1e6
     expect(megabytes < 50, f"it has {megabytes:.1f} MB, which is over half of PyPI's limit")
     yield f"it has {megabytes:.1f} MB"
@@ -209,8 +209,9 @@ def checks_of_contents(wheel: Path, _: Path) -> Iterator[str]:
         others = [name for name in with_gpu_code if not name.startswith("tersum/lib/libtersum.so.")]
         expect(not others, f"GPU code is in {others}")
         yield "no program repeats the library's GPU code"
-        searching = [name for name in names if b"/wheel/tools/lib\0" in archive.read(name)]
-        expect(not searching, f"{searching} would load libraries from the build's folder")
+        for name in (name for name in names if archive.read(name).startswith(b"\x7fELF")):
+            entries = run("readelf", "--dynamic", archive.extract(name, folder))
+            expect(not re.search(r"PATH\).*[\[:]/", entries), f"{name} has an absolute run path")
         yield "no run path leads to the build's folder"
     expect("tersum/lib/libtersum_tensorflow.so" in names, "it lacks the operator for TensorFlow")
     licences = {name.split("/")[3] for name in names if "/licenses/bundled/" in name}
