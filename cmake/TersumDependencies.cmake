@@ -4,9 +4,12 @@ find_package(Boost 1.74 REQUIRED)        # Asio, Spirit and the string algorithm
 list(APPEND CMAKE_MODULE_PATH ${CMAKE_CURRENT_LIST_DIR})
 find_package(ucx MODULE REQUIRED)        # 1.13 or newer: ucx::ucp, ucx::ucs
 find_package(OpenSSL REQUIRED)           # HMAC, TLS
-find_package(PkgConfig REQUIRED)
-pkg_check_modules(HWY REQUIRED IMPORTED_TARGET libhwy)  # portable SIMD
-pkg_check_modules(ZSTD REQUIRED IMPORTED_TARGET libzstd)
+# Highway is for portable SIMD. CMake reads the .pc file that lies beside each library, and so needs no pkg-config.
+foreach(name hwy zstd)
+  find_library(tersum_${name}_file ${name} REQUIRED)
+  cmake_path(REPLACE_FILENAME tersum_${name}_file pkgconfig OUTPUT_VARIABLE folder)
+  cmake_pkg_config(IMPORT lib${name} REQUIRED PC_PATH ${folder})
+endforeach()
 find_package(nlohmann_json 3.10 REQUIRED)
 find_package(CLI11 REQUIRED)
 find_package(spdlog REQUIRED)

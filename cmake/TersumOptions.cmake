@@ -2,8 +2,8 @@
 if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
   set(CMAKE_BUILD_TYPE Release CACHE STRING "Build type" FORCE)
 endif()
-if(CMAKE_CXX_COMPILER_ID STREQUAL GNU AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16)
-  message(FATAL_ERROR "Tersum needs g++ 16 or newer, and ${CMAKE_CXX_COMPILER} is ${CMAKE_CXX_COMPILER_VERSION}. "
+if(CMAKE_CXX_COMPILER_ID STREQUAL GNU AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 13)
+  message(FATAL_ERROR "Tersum needs g++ 13 or newer, and ${CMAKE_CXX_COMPILER} is ${CMAKE_CXX_COMPILER_VERSION}. "
     "Name a newer one in CXX, and use a new build directory. docs/reference/building.md says where to get one.")
 endif()
 set(CMAKE_C_STANDARD 23)
@@ -49,10 +49,6 @@ add_library(tersum_options INTERFACE)
 set(warnings -Wall -Wextra -Wconversion -Wshadow)
 if(CMAKE_UNITY_BUILD AND CMAKE_CXX_COMPILER_ID STREQUAL GNU)
   list(APPEND warnings $<$<COMPILE_LANGUAGE:CXX>:-Wno-subobject-linkage>)  # which takes these sources for headers
-endif()
-if(TERSUM_WARNINGS_AS_ERRORS)
-  list(APPEND warnings -Werror)
-  target_compile_options(tersum_options INTERFACE $<$<COMPILE_LANGUAGE:CUDA>:--Werror=all-warnings>)
 endif()
 # Compressors promise the same bits on every machine and device: no silent fusing of multiply and add.
 target_compile_options(tersum_options INTERFACE
@@ -105,13 +101,6 @@ function(tersum_room name)
     target_link_libraries(tersum_${name} PUBLIC tersum_${room})
   endforeach()
   target_include_directories(tersum_${name} PUBLIC $<BUILD_INTERFACE:${TERSUM_ROOMS_DIR}/${name}>)
-endfunction()
-
-# tersum_use_headers(<target> <scope> <library>): lets the target include the library's headers, without linking it.
-function(tersum_use_headers target scope library)
-  target_include_directories(${target} ${scope} $<TARGET_PROPERTY:${library},INTERFACE_INCLUDE_DIRECTORIES>)
-  target_include_directories(${target} SYSTEM ${scope} $<TARGET_PROPERTY:${library},INTERFACE_SYSTEM_INCLUDE_DIRECTORIES>)
-  target_compile_definitions(${target} ${scope} $<TARGET_PROPERTY:${library},INTERFACE_COMPILE_DEFINITIONS>)
 endfunction()
 
 # Each room's headers are included as "<room>/file.hpp"; only rooms that a target links are on its path.

@@ -1,5 +1,5 @@
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*.cpp)
-tersum_room(compressors SOURCES ${sources} LIBS PkgConfig::HWY PkgConfig::ZSTD ${CMAKE_DL_LIBS})
+tersum_room(compressors SOURCES ${sources} LIBS PkgConfig::libhwy PkgConfig::libzstd ${CMAKE_DL_LIBS})
 target_include_directories(tersum_compressors SYSTEM PRIVATE ${Boost_INCLUDE_DIRS})  # for text.cpp
 # Highway compiles each of these once for every instruction set.
 file(GLOB kernels ${CMAKE_CURRENT_SOURCE_DIR}/kernels/*.cpp)

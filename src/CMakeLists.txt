@@ -46,7 +46,7 @@ endif()
 add_library(tersum::tersum ALIAS tersum)
 # As files, not as targets: who uses the installed library need not have these packages.
 set(private_libraries $<TARGET_LINKER_FILE:ucx::ucp> $<TARGET_LINKER_FILE:ucx::ucs>
-  $<TARGET_LINKER_FILE:OpenSSL::SSL> $<TARGET_LINKER_FILE:OpenSSL::Crypto> ${HWY_LINK_LIBRARIES} ${ZSTD_LINK_LIBRARIES}
+  $<TARGET_LINKER_FILE:OpenSSL::SSL> $<TARGET_LINKER_FILE:OpenSSL::Crypto> ${tersum_hwy_file} ${tersum_zstd_file}
   ${tersum_spdlog_files})
 if(TARGET tersum_cuda)  # inside, so that users need no CUDA; the driver is found at run time
   list(APPEND private_libraries $<TARGET_LINKER_FILE:CUDA::cudart_static>)
@@ -75,7 +75,7 @@ add_dependencies(tersum tersum_tensorflow)
 # would repeat all GPU code. They use internal functions, so they need the library of the same build.
 add_library(tersum_shared_runtime INTERFACE)
 target_link_libraries(tersum_shared_runtime INTERFACE tersum ${tersum_fmt} Threads::Threads ${CMAKE_DL_LIBS})
-tersum_use_headers(tersum_shared_runtime INTERFACE tersum_runtime)
+target_link_libraries(tersum_shared_runtime INTERFACE $<COMPILE_ONLY:tersum_runtime>)
 
 if(TERSUM_TOOLS)
   add_subdirectory(tools)

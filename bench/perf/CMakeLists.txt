@@ -6,7 +6,7 @@ add_library(tersum_perf_core STATIC
 target_sources(tersum_perf_core PRIVATE $<IF:$<TARGET_EXISTS:tersum_cuda>,gpu/device.cpp;gpu/nccl.cpp,gpu/no_device.cpp>)
 target_link_libraries(tersum_perf_core
   PUBLIC nlohmann_json::nlohmann_json ${tersum_fmt} PRIVATE tersum_options CLI11::CLI11 ${CMAKE_DL_LIBS})
-tersum_use_headers(tersum_perf_core PUBLIC tersum_runtime)
+target_link_libraries(tersum_perf_core PUBLIC $<COMPILE_ONLY:tersum_runtime>)
 if(TARGET tersum_cuda)
   target_link_libraries(tersum_perf_core PRIVATE tersum_nccl_loader)
 endif()

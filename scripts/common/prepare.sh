@@ -68,7 +68,7 @@ build() {
   local logs=("build/$1/configure.log" "build/$1/build.log") targets=() is_strict=OFF
   # Warnings are errors with the compiler of CI. Another one may warn of more, which must not keep a user from testing.
   [[ ! $("${CXX:-c++}" -dumpfullversion 2> /dev/null) =~ ^16\.2\. ]] || is_strict=ON
-  local options=(-DTERSUM_TESTS=ON "-DTERSUM_TORCH_PYTHON=$python" "-DTERSUM_WARNINGS_AS_ERRORS=$is_strict")
+  local options=(-DTERSUM_TESTS=ON "-DTERSUM_TORCH_PYTHON=$python" "-DCMAKE_COMPILE_WARNING_AS_ERROR=$is_strict")
   [ "$1" = cuda ] || nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
   [ $# -eq 1 ] || targets=(--target "${@:2}")
   lock "$1"

@@ -5,7 +5,7 @@ endif()
 # tersum-info
 add_executable(tersum-info tersum_info.cpp standard_streams.cpp)
 target_link_libraries(tersum-info PRIVATE tersum_shared_runtime tersum_options CLI11::CLI11
-  nlohmann_json::nlohmann_json PkgConfig::HWY)
+  nlohmann_json::nlohmann_json PkgConfig::libhwy)
 string(TOUPPER "${CMAKE_BUILD_TYPE}" build_type)
 string(STRIP "${CMAKE_CXX_FLAGS} ${CMAKE_CXX_FLAGS_${build_type}}" build_flags)
 set(has_cuda 0)
@@ -24,7 +24,7 @@ install(TARGETS tersum-info RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
 file(GLOB setting_sources CONFIGURE_DEPENDS ${PROJECT_SOURCE_DIR}/src/base/setting_*.cpp)
 add_library(tersum_settings STATIC ${setting_sources} ../base/config.cpp ../base/algorithm.cpp
   ../../transport/base/tcp_settings.cpp ../../transport/control/launch.cpp ../../transport/emulated/link.cpp)
-tersum_use_headers(tersum_settings PRIVATE tersum_runtime)
+target_link_libraries(tersum_settings PRIVATE $<COMPILE_ONLY:tersum_runtime>)
 target_compile_options(tersum_settings PRIVATE -ffunction-sections -fdata-sections "${TERSUM_QUICK_BUILD}")
 target_link_libraries(tersum_settings PRIVATE tersum_compressors tersum_options)
 target_link_options(tersum_settings INTERFACE LINKER:--gc-sections)
