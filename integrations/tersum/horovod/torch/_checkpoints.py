@@ -27,6 +27,7 @@ class Residuals(NamedTuple):
     fetched: Sequence[list[torch.Tensor]] = ()  # what the other ranks have of each exchange
     failure: str = ""  # why not even this rank's state was saved
     is_snapshot: bool = False  # It has not left its process, and no other rank may load it.
+    scale: float = 0.0  # the loss scale that the state has, or 0 if that is unknown
 
     def states_of(self, exchange: int) -> list[torch.Tensor]:
         """Returns all states that it has of the exchange with this index."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import math
 import warnings
 from typing import Any, NamedTuple
 
@@ -64,6 +65,7 @@ class Exchanges:
         self._exchanges: list[UndoableExchange] = []  # those of _kept that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
+        self._scale = 0.0  # the loss scale that all state has, or 0 if that is unknown
         self._velocities: dict[KeptExchange, TensorVelocities] = {}
         self.members: dict[torch.Tensor, _Member] = {}
         self.held: dict[str, torch.Tensor] = {}  # see hold()
@@ -110,6 +112,7 @@ class Exchanges:
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
         self._load_velocities(own.velocities)
+        self._scale = own.scale
         holders = [rank for rank, other in enumerate(rows) if other[0]]
         if handed is not None:
             self._load([one.saved for one in handed], takes_over=False)
@@ -229,6 +232,23 @@ class Exchanges:
                 warnings.warn(f"compression continues without residuals: {error}", stacklevel=2)
                 self._steps = 0
 
+    @property
+    def is_stateful(self) -> bool:
+        """Whether a compressor keeps state between steps."""
+        return any(exchange.is_stateful for exchange in self._exchanges)
+
+    def set_loss_scale(self, scale: float) -> None:
+        """Brings all state to the scale of the gradients that follow. Call it after undo()."""
+        if scale == self._scale or not 0 < scale < math.inf:
+            return
+        factor, self._scale = scale / (self._scale or scale), scale
+        for exchange in self._exchanges if factor != 1 else ():
+            exchange.scale_residuals(factor)
+            self._velocities[exchange].scale(factor)
+        self.held = {name: held * factor for name, held in self.held.items()}
+        steps, marked = self._marked
+        self._marked = steps, {name: held * factor for name, held in marked.items()}
+
     def submit(self, parameter: torch.Tensor, tensor: torch.Tensor, stream: Any) -> Any:
         """Starts to reduce `tensor`, the gradient of `parameter`, in place, and returns the Work.
 
@@ -245,7 +265,7 @@ class Exchanges:
         `results` has the reduced tensor of each parameter. Where a compressor has applied the
         optimizer's momentum, that is undone in place, so that the optimizer gets a gradient.
         """
-        if any(exchange.is_stateful for exchange in self._exchanges):
+        if self.is_stateful:
             self.cleared.note_reduction(results)  # The library commits at the next submit().
         else:
             for exchange in self._exchanges:
@@ -330,6 +350,7 @@ class Exchanges:
             {name: held.to("cpu", copy=True) for name, held in self.held.items()},
             [others for _, *others in states],
             is_snapshot=is_snapshot,
+            scale=self._scale,
         )
 
     def close(self) -> None:

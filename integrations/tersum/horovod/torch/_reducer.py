@@ -18,6 +18,7 @@ from .. import _environment, _job
 from ..common.exceptions import HorovodInternalError
 from . import _calls
 from ._checkpoints import NOTHING, RESIDUALS, Residuals, residuals_of
+from ._loss_scale import LossScale
 from ._state import ReducerState
 from ._step import Step
 from .compression import Spec
@@ -185,6 +186,7 @@ class Reducer(ReducerState):
                 raise
             self.step, self.is_combined = None, True
             self._passes.clear()
+            LossScale.end_step()
             step.check_replicas()
             self.exchanges.cleared.require_certainty()
 

@@ -16,6 +16,7 @@ from tersum._tensors import StandIns, release, writable
 from ... import _devices
 from .. import _job
 from ._exchanges import Exchanges
+from ._loss_scale import LossScale
 from ._replicas import Replicas
 from .compression import FP16Compressor, NoneCompressor, Spec
 from .mpi_ops import Adasum, Average, Sum
@@ -67,6 +68,7 @@ class ReducerState:
         self.gathered: set[torch.Tensor] = set()  # parameters whose last gradients were sparse
         self.stand_ins = StandIns()
         self.replicas = Replicas()
+        self.loss_scale = LossScale() if isinstance(compression, Spec) else None
         self.failure: BaseException | None = None  # the error of the last step
         self._optimizer = weakref.ref(optimizer)
         self._passes: collections.Counter[torch.Tensor] = collections.Counter()
@@ -124,6 +126,8 @@ class ReducerState:
         names = {p: self.names[p] for p in sorted(parameters, key=self.order.__getitem__)}
         try:
             self.exchanges.build(names, self._optimizer(), key)
+            if self.loss_scale:
+                self.loss_scale.listen(self.exchanges.is_stateful)
         except tersum.Error as error:
             if error.code != "Unsupported" or isinstance(self.compression, Spec):
                 raise

@@ -102,6 +102,7 @@ class Step:
         self._opening: _FlagSum | None = None
         self._census: _FlagSum | None = None
         self._is_opened = False
+        self._scale = reducer.loss_scale.of_new_step() if reducer.loss_scale else 1.0
         self._has_all_ranks = True  # until the census says that one is in hvd.join()
         self._digests: int | None = None
         self._exchanged = {p for p in self._parameters if reducer.takes_exchange(p)}
@@ -228,6 +229,7 @@ class Step:
         """
         packed = self._pack(parameter, for_exchange=True)
         tensor, stream = packed.tensor, packed.stream
+        self._exchanges.set_loss_scale(self._scale)
         held = self._exchanges.held.pop(self._reducer.names[parameter], None)
         if held is not None or self._reducer.predivide != 1:
             with _devices.on_stream(stream):  # this may be a later hook, on another stream
