@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -11,12 +12,13 @@ import torch
 
 from . import _torch_private
 from ._arrays import Array
-from ._exchange.replicas import mixed
 from ._library import DTYPES
 
 ELEMENT_TYPES = {getattr(torch, name): n for name, n in DTYPES.items() if hasattr(torch, name)}
 _ROUNDED_AT_ONCE, _MOST_PARTS = 1 << 18, 64  # add_rounded() converts so many elements, or a part
-_HASHED_AT_ONCE = 1 << 22
+_HASH_WORDS = {1: torch.uint8, 2: torch.int16}  # Wider elements are cut into int32.
+_HASH_COLUMNS = 4099  # It is a prime, so that a matrix's rows begin in different columns.
+_HASH_SCRATCH, _HASH_SCRATCH_ON_GPU = 1 << 21, 1 << 25
 _SAMPLED = 1 << 13
 _ROUNDED_AT_ONCE_ON_GPU = 1 << 22  # There a launch costs more than a copy that misses the cache.
 
@@ -52,15 +54,64 @@ def add_rounded(total: torch.Tensor, values: torch.Tensor) -> None:
         target.add_(part.to(total.dtype))
 
 
+@functools.cache
+def _hash_factors(device: torch.device) -> torch.Tensor:
+    """Returns random int64 that are the same everywhere. They are odd, so that no bit is lost."""
+    generator = torch.Generator().manual_seed(0)
+    halves = torch.randint(1 << 62, (_HASH_COLUMNS + 1,), generator=generator, device="cpu")
+    return (halves * 2 + 1).to(device)
+
+
+def _hash_of_words(words: torch.Tensor, scratch: int) -> torch.Tensor:
+    """Lays integers out in rows, and returns a weighted sum of the columns' and the rows' sums."""
+    factors = _hash_factors(words.device)
+    if len(words) <= _HASH_COLUMNS:
+        return (words * factors[: len(words)]).sum()
+    rest = len(words) % _HASH_COLUMNS
+    columns, rows = words.new_zeros(_HASH_COLUMNS, dtype=torch.int64), []
+    columns[:rest] = words[:rest]
+    for part in words[rest:].view(-1, _HASH_COLUMNS).split(max(scratch // 8 // _HASH_COLUMNS, 1)):
+        wide = part.long()
+        columns += wide.sum(0)
+        rows.append(wide.sum(1))
+    of_rows = _hash_of_words(torch.cat(rows), scratch)
+    return (columns * factors[:-1]).sum() + of_rows * factors[-1]
+
+
+def start_digest(tensor: torch.Tensor, scratch: int = 0) -> torch.Tensor:
+    """Returns a hash of a tensor's bits as an int64 scalar on its device, and does not wait.
+
+    It depends on the order of the elements, but not on the shape, the strides or the device. Of a
+    DTensor it covers this rank's shard. Nothing stores it, so its formula may change.
+
+    scratch: So many bytes hold the elements that are widened at a time. With 0 the device decides.
+    """
+    own: Any = tensor.detach()
+    own = own.to_local() if hasattr(own, "to_local") else own
+    flat = as_real(own if own.layout == torch.strided else own.to_dense()).resolve_neg()
+    flat = flat.contiguous().as_strided((flat.numel(),), (1,))
+    scratch = scratch or (_HASH_SCRATCH if flat.is_cpu else _HASH_SCRATCH_ON_GPU)
+    return _hash_of_words(flat.view(_HASH_WORDS.get(flat.itemsize, torch.int32)), scratch)
+
+
+def digests_of(tensors: Iterable[torch.Tensor], scratch: int = 0) -> list[int]:
+    """Returns the value of start_digest() for each tensor. For one GPU it waits only once."""
+    hashes = [start_digest(one, scratch) for one in tensors]
+    if len({one.device for one in hashes}) == 1:
+        return list(torch.stack(hashes).tolist())
+    return list(map(int, hashes))
+
+
 def digest_of(tensor: torch.Tensor) -> int:
-    """Returns a hash of a tensor's values, which its device computes in small parts."""
-    values = as_real(tensor if tensor.layout == torch.strided else tensor.detach().to_dense())
-    total = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for part in values.reshape(-1).split(_HASHED_AT_ONCE):
-        words = part.float().masked_fill(part.isnan(), math.inf).view(torch.int32)
-        positions = torch.arange(len(part), dtype=torch.int32, device=part.device)
-        total = 31 * total + mixed(words, positions).sum()
-    return int(total)
+    """Returns the value of start_digest(), for which it waits."""
+    return int(start_digest(tensor))
+
+
+def digest_of_replica(weight: torch.Tensor) -> int:
+    """Returns digest_of() with infinity for each NaN, whose bits depend on the hardware."""
+    values = as_real(weight if weight.layout == torch.strided else weight.detach().to_dense())
+    parts = values.reshape(-1).split(_HASH_SCRATCH_ON_GPU // 8)
+    return hash(tuple(digests_of(one.masked_fill(one.isnan(), math.inf) for one in parts)))
 
 
 def sample_of(weight: torch.Tensor) -> torch.Tensor:

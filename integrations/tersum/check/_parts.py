@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import __version__, _devices
 from .._library import Error
+from .._tensors import digest_of
 from ..compare.text import Model, batch_of, read_text
 from ..torch import _groups, _link, _trial, compress, overlap, statistics
 from ..torch._attach.estimates import choices
@@ -26,7 +27,6 @@ from ..torch._attach.estimates.choices import BACKEND, NONE, PLAIN, Choices, Fac
 from ..torch._attach.sizes import GradientSizes
 from ..torch._compressed import compressed_bytes
 from ..torch._counters import _own_host
-from ..torch._replicas import digest
 from ..torch._votes import Objection, Voters
 from ..torch._weights import DELTA, DELTA_ON_GPU
 from ._machine import CheckError
@@ -203,7 +203,7 @@ class Job:
         problems = []
         if not abs(losses[-1] - dense[-1]) <= _LOSS_TOLERANCE * dense[-1]:
             problems.append(f"the losses differ by more than {_LOSS_TOLERANCE:.0%}")
-        if len(set(self._all_gather(digest(weights)))) > 1:
+        if len(set(self._all_gather(digest_of(weights)))) > 1:
             problems.append("the replicas have different weights")
         self._raise_if_any(problems)
 

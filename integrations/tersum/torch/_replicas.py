@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import ctypes
-import functools
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch.nn import Module
 
-from .._tensors import array_of, as_real, store
+from .._exchange import replicas as _judge
+from .._tensors import array_of, as_real, digest_of, digests_of, store
 from .._torch_private import is_flattened
-
-_WORDS = {1: torch.uint8, 2: torch.int16}  # wider elements are cut into int32
-_ROWS = 1024  # the rows that are widened to int64 at a time
-_COLUMNS = 4099  # a prime, so that a matrix's rows begin in different columns
 
 
 def is_spread(tensor: torch.Tensor) -> bool:
@@ -57,63 +53,13 @@ def _bytes_of(host: torch.Tensor) -> torch.Tensor:
     return host.as_strided((host.numel(),), (1,)).view(torch.uint8)
 
 
-@functools.cache
-def _weights(device: torch.device) -> torch.Tensor:
-    """Returns the vector of int64 multipliers that _hash() uses, cached for each device.
-
-    They are random, but the same on all ranks and devices. They are odd, so that no bit is lost.
-    """
-    generator = torch.Generator().manual_seed(0)
-    return (torch.randint(1 << 62, (_COLUMNS,), generator=generator, device="cpu") * 2 + 1).to(
-        device
-    )
-
-
-def _hash(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns a hash of the tensor's bits, as an int64 scalar on its device.
-
-    For a DTensor it covers only this rank's shard. The bits are read as integers and summed in
-    columns, which needs one pass and little memory. The hash is a weighted sum of the columns.
-    """
-    flat = as_real(local(tensor)).resolve_neg().contiguous()
-    words = flat.as_strided((flat.numel(),), (1,)).view(_WORDS.get(flat.itemsize, torch.int32))
-    if len(words) > _COLUMNS:
-        rest = len(words) % _COLUMNS
-        first, *others = (rows.sum(0) for rows in words[rest:].view(-1, _COLUMNS).split(_ROWS))
-        first[:rest] += words[:rest]
-        words = sum(others, first)
-    return (words * _weights(words.device)[: len(words)]).sum()
-
-
-def start_digests(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Returns digests() as scalars on the tensors' devices, without waiting for a GPU."""
-    return list(map(_hash, tensors))
-
-
-def digests(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Returns a hash of each tensor's bits, or of those of this rank's shard for a DTensor.
-
-    The hashes do not depend on the device. If all tensors are on one GPU, the call synchronizes
-    with it only once.
-    """
-    hashes = start_digests(tensors)
-    if len({one.device for one in hashes}) == 1:
-        return list(torch.stack(hashes).tolist())
-    return list(map(int, hashes))
-
-
-def digest(tensor: torch.Tensor) -> int:
-    """Returns a hash of the tensor's bits, or of those of this rank's shard for a DTensor."""
-    return int(_hash(tensor))
-
-
 def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
     """Returns whether `one`, cast to the dtype of `other`, is bitwise identical to it.
 
     It compares hashes, so identical NaNs count as equal, and shapes are ignored. Of a DTensor, only
     this rank's shard is compared. If `other` is complex, pass torch.view_as_real() of it.
     """
-    return digest(as_real(local(one)).to(other.dtype)) == digest(other)
+    return digest_of(as_real(local(one)).to(other.dtype)) == digest_of(other)
 
 
 def sample(tensor: torch.Tensor, count: int) -> torch.Tensor:
@@ -151,6 +97,34 @@ def require_alike(communicator: Any, named: Mapping[str, torch.Tensor]) -> None:
                 )
 
 
+def differences(communicator: Any, digests: Sequence[int | None]) -> dict[int, tuple[int, int]]:
+    """Returns two ranks that differ for each index at which the ranks' digests do. Collective.
+
+    digests: All ranks pass equally many. None leaves one to the other ranks.
+    """
+    rows = _judge.rows_of(digests, communicator.rank)
+    table = (ctypes.c_int64 * len(rows))(*rows)
+    if rows:
+        communicator.all_reduce(table, op="max")
+    return _judge.differences(list(table))
+
+
+def require_equal(
+    communicator: Any, named: Mapping[str, torch.Tensor], takes_part: bool = True
+) -> None:
+    """Raises RuntimeError on all ranks unless these parameters are bitwise identical. Collective.
+
+    takes_part: False on a rank that has run out of inputs under join(), whose parameters lag.
+    """
+    own = digests_of(named.values()) if takes_part else [None] * len(named)
+    for index, (first, second) in differences(communicator, own).items():
+        raise RuntimeError(
+            f"the replicas differ: {list(named)[index]} is not the same on rank {first} and rank "
+            f"{second}. Look for code that changes it on some ranks only, or with a gradient that "
+            "is not averaged."
+        )
+
+
 def differing(communicator: Any, named: Mapping[str, torch.Tensor]) -> list[str]:
     """Returns the names of the tensors whose hashed values differ between ranks. Collective.
 
@@ -158,17 +132,14 @@ def differing(communicator: Any, named: Mapping[str, torch.Tensor]) -> list[str]
     meta tensors. Of a DTensor, each rank's own shard is compared.
     """
     own = {
-        name: [str(tensor.dtype), list(tensor.shape), digest(tensor)]
+        name: [str(tensor.dtype), list(tensor.shape)]
         for name, tensor in zip(named, map(local, named.values()))
         if tensor.layout == torch.strided and tensor.numel() and not tensor.is_meta
     }
     first, *others = gather(communicator, own)
-    return [
-        name
-        for name, entry in first.items()
-        if all(other.get(name, [])[:2] == entry[:2] for other in others)
-        and any(other[name] != entry for other in others)
-    ]
+    names = [name for name in first if all(other.get(name) == first[name] for other in others)]
+    found = differences(communicator, digests_of(named[name] for name in names))
+    return [names[index] for index in found]
 
 
 def make_equal(

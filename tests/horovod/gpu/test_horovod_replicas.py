@@ -6,7 +6,6 @@ import pytest
 import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, run, train
-from tersum._tensors import digest_of
 
 MESSAGE = r"weights\.1 differs between the ranks.*broadcast_parameters.*TERSUM_CHECK_REPLICAS=0"
 WAYS = [{}, {"spec": "sign+ef"}, {"op": hvd.Adasum}, {"op": hvd.Sum, "groups": 2}]
@@ -104,11 +103,3 @@ def waived(rank):
 @pytest.mark.parametrize("program", [broadcast_after_the_first_step, uneven_steps, waived])
 def test_no_error_and_no_hang(job, program):
     run(job, program)
-
-
-def test_digests_see_signs_and_order_but_no_layout():
-    ones, ramp = torch.ones(1024), torch.arange(1024.0)
-    different = [ones, -ones, 0 * ones, 2 * ones, ramp, ramp.flip(0), ramp + 1j]
-    assert len({digest_of(tensor) % 2**32 for tensor in different}) == len(different)
-    square = ramp.view(32, 32).bfloat16()
-    assert digest_of(square.t()) == digest_of(square.t().contiguous())

@@ -12,8 +12,9 @@ from pathlib import Path
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
+from tersum._tensors import digests_of
 from tersum.compare.text import Model, read_text
-from tersum.torch._replicas import digests, local
+from tersum.torch._replicas import local
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
@@ -73,7 +74,7 @@ def main(folder, host, method, kind):
         say(pid=os.getpid())
         try:
             for indices in job.batches(range(SAMPLES), BATCH, epochs=10**6):
-                step, weights = job.step, hash(tuple(digests(model.parameters())))
+                step, weights = job.step, hash(tuple(digests_of(model.parameters())))
                 place = {"step": step, "epoch": job.epoch, "members": job.members}
                 say(**place, samples=indices.tolist(), weights=weights)
                 faulthandler.cancel_dump_traceback_later()

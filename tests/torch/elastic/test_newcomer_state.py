@@ -13,8 +13,8 @@ from members import PATIENT, run, sgd, step
 from ports import free_port
 from tersum import _library
 from tersum._elastic import ElasticJob
+from tersum._tensors import digests_of
 from tersum.torch._elastic.transfer import Incoming, Outgoing
-from tersum.torch._replicas import digests
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel
@@ -47,7 +47,7 @@ def joins(host):
     for _ in job.steps(1):
         copies = (status("VmHWM") - before) / sum(one.nbytes for one in model.parameters())
         moments = [one for state in optimizer.state.values() for one in state.values()]
-        hashes = digests([*model.parameters(), *moments]), [one.device.type for one in moments]
+        hashes = digests_of([*model.parameters(), *moments]), [one.device.type for one in moments]
         optimizer.zero_grad()
         model(torch.ones(1, 1200, device=host.device)).sum().backward()
         optimizer.step()
@@ -84,7 +84,7 @@ def comes_late(host, folder):
             break
     job.close()
     momenta = [state["momentum_buffer"] for state in optimizer.state.values()]
-    return digests([*model.parameters(), *average.state_dict().values(), *momenta])
+    return digests_of([*model.parameters(), *average.state_dict().values(), *momenta])
 
 
 def test_a_newcomer_keeps_the_state_for_a_later_call(job, tmp_path):

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from tersum.torch import _groups
+from tersum.torch import _groups, _replicas
 from tersum.torch._gradients.parallel import Outside, dimensions_of
-from tersum.torch._gradients.replicas import compare_replicas
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Partial, Replicate, Shard
 
@@ -35,11 +34,11 @@ def on_a_mesh(rank):
     assert outside.agree_on(rank.rank // 2) and not outside.agree_on(rank.rank)
 
     # Rank 0 has run out of inputs, and only rank 3 differs from the others.
-    named = [("same", torch.ones(2) * (rank.rank > 0)), ("odd", torch.ones(2) * (rank.rank == 3))]
-    compare_replicas(_groups.backend_of(), named[:1], rank.rank > 0)
-    for some in named, named[: 1 + (rank.rank == 3)]:
-        with pytest.raises(RuntimeError, match="odd is not the same on rank 1 and rank 3"):
-            compare_replicas(_groups.backend_of(), some, rank.rank > 0)
+    named = {"same": torch.ones(2) * (rank.rank > 0), "odd": torch.ones(2) * (rank.rank == 3)}
+    communicator = _groups.backend_of().communicator
+    _replicas.require_equal(communicator, {"same": named["same"]}, rank.rank > 0)
+    with pytest.raises(RuntimeError, match="odd is not the same on rank 1 and rank 3"):
+        _replicas.require_equal(communicator, named, rank.rank > 0)
     dist.barrier()
 
 

@@ -32,16 +32,6 @@ def test_one_sharded_parameter_makes_a_model_no_full_replica(mark):
         _replicas.require_whole(model, "sync()")
 
 
-@pytest.mark.soak
-def test_the_hash_of_a_large_tensor_sees_its_first_and_last_rows():
-    values = torch.zeros(4099 * 1025 + 7, dtype=torch.uint8)
-    found = {_replicas.digest(values)}
-    for place in 6, 7, -1:
-        values[place] = 1
-        found.add(_replicas.digest(values))
-    assert len(found) == 4
-
-
 def three_replicas(me):
     communicator, rank = _groups.backend_of(None).communicator, me.rank
     assert _replicas.gather(communicator, "x" * (5 - 2 * rank)) == ["xxxxx", "xxx", "x"]

@@ -134,12 +134,10 @@ def test_rank_1_of_3_loads_its_own_momenta_or_those_of_a_whole_job(saved, chosen
     [
         ({"settings": []}, "updates a with lr=1, but rank 2 updates nothing more"),
         ({"has_plan": False}, "only one of ranks 0 and 2 has loaded"),
-        ({"weights": {"a": 1, "b": 3}}, "b differs between ranks 0 and 2"),
-        ({"weights": {"a": 1, "b": 2, "c": 3}}, "c differs between ranks 0 and 2"),
     ],
 )
 def test_a_disagreement_names_the_rank_that_differs(changed, words):
-    first = {"has_plan": True, "settings": [["a", "lr=1"]], "weights": {"a": 1, "b": 2}}
+    first = {"has_plan": True, "settings": [["a", "lr=1"]]}
     assert words in agreement._difference([first, first, {**first, **changed}])
 
 

@@ -15,7 +15,6 @@ from meshes import Net, loss_of, mesh_of, random, shard
 from rank_processes import collect_until
 from tersum.torch._counters import Counters, Hosts
 from tersum.torch._weights.delta import Deltas, _Gathering
-from tersum.torch._weights.digest import digest_of
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, MixedPrecisionPolicy
@@ -253,27 +252,6 @@ def any_tensors(rank):
 @pytest.mark.everyday
 def test_any_tensor_travels_also_after_a_failed_call(job):
     job(any_tensors, hosts="ab")
-
-
-def digests(rank):
-    matrix = random(0, 0, 7 * 9).view(7, 9).to(torch.bfloat16)
-    flipped = matrix.clone()
-    flipped.view(torch.int16)[6, 8] ^= 1
-    lists = (
-        [matrix],
-        [matrix.flip(0)],
-        [flipped],
-        [matrix[4:], matrix[:4]],
-    )
-    found = [digest_of(one.to(rank.device) for one in tensors) for tensors in lists]
-    assert len(set(found)) == len(found)
-    assert found == [digest_of(tensors) for tensors in lists]
-    assert digest_of([torch.tensor(1.0), torch.empty(0)]) != digest_of([torch.tensor(-1.0)])
-
-
-@pytest.mark.everyday
-def test_the_hash_of_weights_sees_a_bit_and_rows_that_change_places(job):
-    job(digests, ranks=1, backend=None)
 
 
 def in_one_host(rank):

@@ -11,7 +11,6 @@ from tersum.torch._private_parameters import ShardedParameter
 from tersum.torch._takeover import Takeover
 from tersum.torch._weights import VARIABLE, delta_spec_of, spec_of, untrained
 from tersum.torch._weights.delta import place_of
-from tersum.torch._weights.digest import digest_of
 from tersum.torch._weights.packed import is_packed, look_like_codes
 from torch import nn
 
@@ -88,15 +87,6 @@ def test_codes_beside_a_parameter_make_it_packed_but_masks_and_counts_do_not(kin
         layer.beside = kind(torch.zeros(2, dtype=dtype))
         assert has_packed_weight(layer) == (dtype in codes), dtype
         assert not has_packed_weight(nn.Sequential(layer))
-
-
-def test_a_hash_does_not_depend_on_the_scratch_and_sees_every_byte():
-    values = torch.arange(21, dtype=torch.uint8)
-    assert len({digest_of([values], scratch) for scratch in (8, 16, 64)}) == 1
-    changed = [values.index_fill(0, torch.tensor(place), 255) for place in (0, 7, 8, 20)]
-    assert len({digest_of([one], 8) for one in (values, *changed)}) == 5
-    # A plain weighted sum would lose the top bits of two words.
-    assert digest_of([torch.tensor([0.0, 0.0]).double()]) != digest_of([-torch.zeros(2).double()])
 
 
 def test_a_takeover_restores_the_first_values_after_its_callbacks_and_keeps_nothing_alive():

@@ -13,7 +13,7 @@ import torch
 
 from ... import _beside, _devices
 from ..._arrays import Array as Memory
-from ..._tensors import array_of, digest_of
+from ..._tensors import array_of, digest_of, digest_of_replica
 from .. import _job
 from .._host.early import Backward
 from .._host.reducer import Reducer
@@ -137,7 +137,7 @@ def reduce(
             checksum_of=lambda index: 0 if (own := local[index]) is None else digest_of(own.tensor),
         )
     if reducer.check:
-        reducer.check([digest_of(_tensor_of(value)) for value in values])
+        reducer.check([digest_of_replica(_tensor_of(value)) for value in values])
     if results is None:
         return False, list(gradients)
     reduced = [None if r is None else _tensor_of(r).to(p) for r, p in zip(results, parameters)]

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from tersum._exchange.replicas import compare, table_of
-from tersum._tensors import digest_of
+from tersum._tensors import digest_of_replica as digest_of
 
 from .mpi_ops import Max, allreduce_async_, synchronize
 

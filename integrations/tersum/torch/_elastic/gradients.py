@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch_private
-from .._replicas import digests
+from ..._tensors import digests_of
 from .average import ElasticAverager
 from .state import Progress
 from .steps import Steps
@@ -253,7 +253,7 @@ class ElasticGradients:
         groups = [group for optimizer in state.optimizers for group in optimizer.param_groups]
         rates = array.array("f", [float(group.get("lr") or 0) for group in groups])
         is_due = self._check_every is not None and state.progress.step % self._check_every == 0
-        hashes = digests(self._names if is_due else ())
+        hashes = digests_of(self._names if is_due else ())
         return state.progress.accumulated, *array.array("I", rates.tobytes()), *hashes
 
     def end_batch(self) -> None:

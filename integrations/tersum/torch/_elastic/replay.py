@@ -11,7 +11,8 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from .._replicas import digest, sample
+from ..._tensors import digest_of
+from .._replicas import sample
 from .state import VELOCITIES, State
 
 _SAMPLE = 1024  # This many elements of a tensor are enough to detect a different update.
@@ -110,7 +111,7 @@ def _sampled(value: Any) -> Any:
     and strings stay, and everything else becomes None.
     """
     if isinstance(value, torch.Tensor):
-        return digest(sample(value.to_dense() if value.is_sparse else value, _SAMPLE))
+        return digest_of(sample(value.to_dense() if value.is_sparse else value, _SAMPLE))
     if isinstance(value, Mapping):
         return sorted((repr(key), repr(_sampled(one))) for key, one in value.items())
     if isinstance(value, (list, tuple)):

@@ -20,9 +20,10 @@ from torch.optim import Optimizer
 
 from ... import _momentum, _torch_private
 from ..._output import warn
-from .. import _groups
+from .. import _groups, _replicas
 from .._budget import budget_of
 from .._counters import Counters, Hosts, all_reduce_bytes
+from .._errors import translated
 from .accumulation import AccumulationWatch
 from .average import DdpAverager, Part
 from .clipping import Norms
@@ -30,7 +31,6 @@ from .exchange import Exchange
 from .forward import Hook
 from .in_flight import Overlap
 from .parallel import keeping_replicas_equal, outside_of, warn_of_residuals
-from .replicas import compare_replicas
 from .rules import Choice
 from .tap import (
     Early,
@@ -405,12 +405,13 @@ class DdpSource:
                 stacklevel=1,
             )
         if self._check_every is not None and self._steps % self._check_every == 0:
-            named = [
-                (name, parameter)
+            named = {
+                name: parameter
                 for name, parameter in self._model.module.named_parameters()
                 if parameter in self._reduced or name not in self._model.parameters_to_ignore
-            ]
-            compare_replicas(self._backend, named, step.is_active)
+            }
+            with translated():
+                _replicas.require_equal(self._backend.communicator, named, step.is_active)
 
     def statistics(self) -> dict[str, int]:
         """Returns Reducer.statistics(). Between backward passes it first waits for all averages."""

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ... import _torch_private
 from ..._output import Log
+from ..._tensors import digests_of
 from .. import _groups, _replicas
 from .._wrappers import parameters_of, unwrap_optimizer
 from .forward import Hook, hookable_modules, weakly
@@ -86,7 +87,7 @@ class Rollback:
 
     def _hashes(self) -> list[int]:
         """Returns a hash for each trainable parameter, or for this rank's shard of it."""
-        return _replicas.digests(p for p in self._parameters if p.requires_grad)
+        return digests_of(p for p in self._parameters if p.requires_grad)
 
     def _is_loaded_in_place(self, state: Mapping[str, Any]) -> bool:
         """Returns whether any tensor of the state dict starts at a trainable weight's address.

@@ -14,6 +14,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from ..._tensors import digests_of
 from .. import _replicas
 
 
@@ -72,29 +73,43 @@ class Agreement:
         Returns a function that waits for the others, and raises DisagreementError if one differs.
         """
         watched = [p for p in self._names if p.requires_grad]
+        found = dict(zip(watched, digests_of(watched)))
+        weights = {name: found.get(p, 0) for p, name in self._names.items()}
         own = {
             "has_plan": has_plan,
             "settings": [[self._names.get(p, "a new parameter"), s] for p, s in settings.items()],
-            "weights": dict(zip(map(self._names.get, watched), _replicas.digests(watched))),
         }
-        hashes = self._gather(zlib.crc32(repr(own).encode()))
+        hashes = self._gather(zlib.crc32(repr((own, weights)).encode()))
 
         @functools.cache
         def require() -> None:
             """Waits for the ranks' hashes, and raises DisagreementError if they differ."""
             if len(set(hashes())) > 1:
-                raise DisagreementError(_difference(_replicas.gather(self._communicator, own)))
+                ranks = _replicas.gather(self._communicator, own)
+                raise DisagreementError(_difference(ranks) or self._different_weight(weights))
 
         return require
+
+    def _different_weight(self, digests: Mapping[str, int]) -> str:
+        """Returns an error message that names the first weight that differs. Collective."""
+        found = _replicas.differences(self._communicator, list(digests.values()))
+        for index, (first, second) in found.items():
+            return (
+                f"{list(digests)[index]} differs between ranks {first} and {second}. DeMo needs "
+                "identical replicas: load the same weights on all ranks, let no other optimizer "
+                'step the model, and use update="orthogonal" only where all ranks compute matrix '
+                "products alike"
+            )
+        return "the ranks' parameters have different names: use the same model on all ranks"
 
 
 def _difference(ranks: list[dict[str, Any]]) -> str:
     """Returns an error message that names the first difference between rank 0 and another rank.
 
-    `ranks` has each rank's settings, has_plan flag and weight hashes. At least one must differ.
+    `ranks` has each rank's settings and has_plan flag. If all are equal, the message is empty.
     """
     first = ranks[0]
-    rank, other = next((r, one) for r, one in enumerate(ranks) if one != first)
+    rank, other = next(((r, one) for r, one in enumerate(ranks) if one != first), (0, first))
     end = [["nothing more", "DeMo"]]
     for ours, theirs in zip(first["settings"] + end, other["settings"] + end):
         if ours != theirs:
@@ -105,10 +120,4 @@ def _difference(ranks: list[dict[str, Any]]) -> str:
             )
     if first["has_plan"] != other["has_plan"]:
         return f"only one of ranks 0 and {rank} has loaded DeMo's state: load it on all ranks"
-    ours, theirs = first["weights"], other["weights"]
-    name = next(name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name))
-    return (
-        f"{name} differs between ranks 0 and {rank}. DeMo needs identical replicas: load the "
-        "same weights on all ranks, let no other optimizer step the model, and use "
-        'update="orthogonal" only where all ranks compute matrix products alike'
-    )
+    return ""

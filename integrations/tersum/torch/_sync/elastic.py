@@ -12,12 +12,12 @@ import torch
 
 from ... import _devices, _patches, _waits
 from ..._model_sync import ModelSync
-from ..._tensors import ELEMENT_TYPES, array_of, as_real
+from ..._tensors import ELEMENT_TYPES, array_of, as_real, digest_of, digests_of
 from .._elastic.gradients import STEP_OUTSIDE_LOOP, Trainable, has_zero_lr
 from .._elastic.packing import pack, unpack
 from .._elastic.state import Progress
 from .._elastic.steps import Steps
-from .._replicas import are_equal, digest, digests, local
+from .._replicas import are_equal, local
 from .warm_up import WarmUp
 
 
@@ -112,7 +112,7 @@ class ElasticSync:
         buffers = [local(one) for one in self._member.module.buffers()]
         if not buffers:
             return
-        by_buffer = zip(buffers, *self._gather(digests(buffers)))
+        by_buffer = zip(buffers, *self._gather(digests_of(buffers)))
         differing = [buffer for buffer, *found in by_buffer if len(set(found)) > 1]
         if not self._member.any(bool(differing)):
             return
@@ -187,9 +187,11 @@ class ElasticSync:
         elif needs_parameters:
             named, parts = self._trained.named, self._parts()
             frozen = [] if self._has_warned else [n for n in parts if not named[n].requires_grad]
-            hashes = {n: digest(parts[n]) for n in frozen if are_equal(parts[n], self._values[n])}
+            hashes = {
+                n: digest_of(parts[n]) for n in frozen if are_equal(parts[n], self._values[n])
+            }
             self._run_round(self._library.after_update)
-            self._warn_of_moved([n for n, before in hashes.items() if digest(parts[n]) != before])
+            self._warn_of_moved([n for n, old in hashes.items() if digest_of(parts[n]) != old])
             self._counters["meetings"] = self._library.statistics()["meetings"]
         else:
             self._library.after_update()

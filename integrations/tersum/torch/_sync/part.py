@@ -15,6 +15,7 @@ from ..._model_sync import ModelSync, takes
 from ..._tensors import (
     array_of,
     as_real,
+    digests_of,
     gradient_type,
     nonzero_entries,
     sparse_on,
@@ -160,7 +161,7 @@ class Part:
 
     def digests(self) -> list[int]:
         """Returns a hash of the local values of each of the part's parameters, even frozen ones."""
-        return _replicas.digests(self.declared.values())
+        return digests_of(self.declared.values())
 
     def has_stepped(self) -> bool:
         """Returns whether the library has counted a step since the part's creation or restart."""

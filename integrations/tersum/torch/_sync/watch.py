@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from ..._tensors import digest_of
 from .. import _replicas
 from .._gradients.forward import Hook, hookable_modules
 from .._private_fsdp import ShardedUnit
@@ -72,7 +73,7 @@ class LoadWatcher:
         for name, parameter in named_parameters(module, self._units).items():
             if parameter.requires_grad and prefix + name in state and parameter not in self._before:
                 was_swapped = not self._is_as_trained(parameter)
-                self._before[parameter] = _replicas.digest(parameter), was_swapped
+                self._before[parameter] = digest_of(parameter), was_swapped
 
     def changed(self) -> set[torch.Tensor]:
         """Returns the trainable parameters that load_state_dict() has changed since clear().
@@ -82,7 +83,7 @@ class LoadWatcher:
         self._before = {
             p: (digest, was_swapped)
             for p, (digest, was_swapped) in self._before.items()
-            if digest != _replicas.digest(p) and not (was_swapped and self._is_as_trained(p))
+            if digest != digest_of(p) and not (was_swapped and self._is_as_trained(p))
         }
         return set(self._before)
 

@@ -20,12 +20,13 @@ from torch import Tensor
 
 from ... import _devices
 from ..._exchange.sizes import Rounds, Slices
+from ..._tensors import digest_of
 from .. import _groups, _link
 from .._budget import USUAL
 from .._counters import Counters, Hosts, _own_host
 from .._gradients.exchange import Declared, Exchange
 from .._gradients.rules import Choice
-from .._replicas import digest
+from .._replicas import differences
 from .._weights.delta import Deltas
 from . import common
 from .common import COLUMNS, LONG_ENOUGH, NONE, ROW, Clock, Shape
@@ -225,8 +226,7 @@ class TersumSide:
         for found, checked in [(average, odd), (result, brief)] if self.device != _CPU else []:
             if not common.is_identical(found, reduce(on_cpu, checked, 1)[0]):
                 self.problems.append(f"the average with {spec} differs between GPU and CPU")
-        digests = _groups.all_gather_json(self.backend, digest(result))
-        if not shape.is_scattered and len(set(digests)) > 1:
+        if not shape.is_scattered and differences(self.backend.communicator, [digest_of(result)]):
             self.problems.append(f"the average with {spec} differs between the ranks")
         if calls := self._calls_of_job(*sizes, tiny, timing):
             timing = reduce(values, calls, 2)[1]

@@ -11,7 +11,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _patches
-from .. import _groups
+from ..._tensors import digests_of
+from .. import _groups, _replicas
 from .._budget import budget_of
 from .._counters import Hosts
 from .._deepspeed import (
@@ -22,10 +23,10 @@ from .._deepspeed import (
     sharding,
     without_broadcasts,
 )
+from .._errors import translated
 from .._takeover import Takeover
 from . import is_delta
 from .delta import Deltas
-from .digest import digest_of
 
 
 class _Weights:
@@ -284,8 +285,9 @@ class _Sharded(_Weights):
 
     def _are_alike(self, parameters: list[Any]) -> bool:
         """Returns whether these gathered parameters have the same hash on all ranks. Collective."""
-        own = digest_of((one.data for one in parameters), self._budget.scratch)
-        return len(set(_groups.all_gather_json(self._backend, own))) == 1
+        own = digests_of((one.data for one in parameters), self._budget.scratch)
+        with translated():
+            return not _replicas.differences(self._backend.communicator, own)
 
 
 def attach(engine: Any, takeover: Takeover, hosts: Hosts, spec: str) -> object:

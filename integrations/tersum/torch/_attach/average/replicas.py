@@ -26,8 +26,8 @@ from torch import Tensor
 from .... import _devices, _torch_private
 from ...._exchange.fetch import Fetcher, Missing
 from ...._library import Error
-from ...._tensors import array_of
-from ... import _groups, _interruptions, _replicas
+from ...._tensors import array_of, digests_of
+from ... import _groups, _interruptions
 from ..._sync import watch
 from ..._sync.rounds import is_async
 
@@ -175,7 +175,7 @@ class Replicas:
             if is_as_trained:
                 raise Missing("the program has given another rank other weights for the moment")
             return {}
-        hashes = [_replicas.digests(copies), *(one and one["hashes"] for one in answers)]
+        hashes = [digests_of(copies), *(one and one["hashes"] for one in answers)]
         if all(one == hashes[0] for one in hashes):
             return {}
         if hashes != self._last[0]:  # A model may be written in many files.
@@ -235,6 +235,6 @@ class Replicas:
             return b"null"
         copies, is_as_trained = self._on_host()
         if question:
-            answer = {"hashes": _replicas.digests(copies), "is_as_trained": is_as_trained}
+            answer = {"hashes": digests_of(copies), "is_as_trained": is_as_trained}
             return json.dumps(answer).encode()
         return array_of(torch.cat([one.reshape(-1).view(torch.uint8) for one in copies]))

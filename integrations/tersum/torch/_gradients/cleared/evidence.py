@@ -18,8 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .... import _devices, _patches, _torch_private
-from ...._tensors import are_clamped, sample_of
-from ... import _replicas
+from ...._tensors import are_clamped, sample_of, start_digest
 from ..._wrappers import parameters_of
 from .parts import Parts
 
@@ -162,7 +161,7 @@ class Evidence:
         weights = list(filter(_is_readable, map(self._parts.weight, parameters)))
         versions = list(map(_torch_private.version_of, parameters))
         samples = list(map(sample_of, weights))
-        return _Mark(parameters, _replicas.start_digests(weights), versions, samples)
+        return _Mark(parameters, list(map(start_digest, weights)), versions, samples)
 
     def _mark_weights(self) -> None:
         """Marks the weights for the pass that may begin now. Pending parts keep their mark."""
