@@ -16,7 +16,6 @@ from types import CodeType
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 Function = Callable[..., Any]
 Undo = Callable[[], object]
@@ -184,73 +183,6 @@ class _Hook(Patch):
         return undo
 
 
-class Boundary:
-    """Keeps the errors of listeners that only look at a program away from that program.
-
-    A DistBackendError passes, since it is the error of the program's backend, or says that the
-    user's settings are wrong.
-    """
-
-    def __init__(self, give_up: Callable[[Exception], None]) -> None:
-        """Takes the function that gets each error in place of the program."""
-        self._give_up, self._crossings = give_up, 0
-
-    def cross(self) -> None:
-        """Lets all errors pass until the running listener returns, since it now does real work."""
-        self._crossings += 1
-
-    def guard(self, listener: Function) -> Function:
-        """Returns a function that returns the result of `listener`, or None after its error."""
-
-        def call(*arguments: Any, **keywords: Any) -> Any:
-            """Calls the listener."""
-            before = self._crossings
-            try:
-                return listener(*arguments, **keywords)
-            except Exception as error:
-                if self._crossings != before or isinstance(error, dist.DistBackendError):
-                    raise
-                self._give_up(error)
-            return None
-
-        return call
-
-    def guard_around(self, listener: Function) -> Function:
-        """Does what guard() does, for a listener that calls the patched function itself.
-
-        That function runs even if the listener fails before it, and its own errors pass.
-        """
-
-        def call(original: Function, /, *arguments: Any, **keywords: Any) -> Any:
-            """Returns the result of the listener, or after its error that of `original`."""
-            results = []
-
-            @functools.wraps(original)
-            def noting(*given: Any, **named: Any) -> Any:
-                """Calls the original function, and keeps its result."""
-                try:
-                    results.append(original(*given, **named))
-                except Exception:
-                    self.cross()
-                    raise
-                return results[-1]
-
-            def attempt() -> None:
-                """Calls the listener. After its error it calls `original`, before giving up."""
-                before = self._crossings
-                try:
-                    results.append(listener(noting, *arguments, **keywords))
-                except Exception:
-                    if not results and self._crossings == before:
-                        noting(*arguments, **keywords)
-                    raise
-
-            self.guard(attempt)()
-            return results[-1]
-
-        return call
-
-
 def uncompiled(function: Function) -> Function:
     """Works like torch.compiler.disable(), but imports the compiler only at the first call."""
     result: Function = torch._disable_dynamo(function)
@@ -311,6 +243,19 @@ def _after(original: Function, listeners: Listeners) -> Function:
     return both
 
 
+def _enclosing(original: Function, listeners: Listeners) -> Function:
+    """Returns a wrapper that calls the listeners with False, the original, and them with True."""
+
+    def all_three(*arguments: Any, **keywords: Any) -> Any:
+        """Returns the result of the original function."""
+        _tell(listeners, False)
+        result = original(*arguments, **keywords)
+        _tell(listeners, True)
+        return result
+
+    return all_three
+
+
 def _around(original: Function, listeners: list[Function]) -> Function:
     """Returns a wrapper that returns listener(original, *arguments, **keywords).
 
@@ -367,6 +312,28 @@ def _with_skips(original: Function, listeners: list[Function]) -> Function:
     return deciding
 
 
+def _after_closure(_: Function, listeners: Listeners) -> Function:
+    """Returns a step pre-hook that calls listener(optimizer), after the closure if there is one."""
+
+    def hook(optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        """Returns the arguments of step(), with a closure that calls the listeners."""
+        closure = keywords.get("closure", arguments[1] if len(arguments) > 1 else None)
+        if not callable(closure) or isinstance(closure, torch.nn.Module):
+            return _tell(listeners, optimizer)
+
+        def telling(*given: Any, **named: Any) -> Any:
+            """Returns the result of the closure."""
+            result = closure(*given, **named)
+            _tell(listeners, optimizer)
+            return result
+
+        if "closure" in keywords:
+            return arguments, {**keywords, "closure": telling}
+        return (arguments[0], telling, *arguments[2:]), keywords
+
+    return hook
+
+
 _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d"
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
 _ENGINE, _OFFLOAD = "deepspeed.runtime.engine", "deepspeed.runtime.zero.parameter_offload"
@@ -382,8 +349,16 @@ NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 EXIT_STATUS = Patch("sys", "exit", _before)
-# With residuals it also uses SCALED_STEP, the hooks of optimizer steps, and this one.
+# The watch of a loop uses these, NEW_OPTIMIZER, SCALED_STEP and AFTER_STEP.
 BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
+AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
+BEFORE_UPDATE = _Hook(_OPTIMIZER, "register_optimizer_step_pre_hook", _after_closure)
+REWRITES = [
+    Patch("torch.nn.utils.clip_grad", "_clip_grads_with_norm_", _enclosing, "torch.nn.utils"),
+    Patch("torch.nn.utils.clip_grad", "clip_grad_value_", _enclosing, "torch.nn.utils"),
+    Patch("torch.amp", "GradScaler.unscale_", _enclosing),
+    Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.unscale_", _enclosing),
+]
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")
@@ -406,9 +381,8 @@ AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 # The backend "tersum" uses this one under TERSUM_SUM_COMPRESSOR.
 SYNC_BATCH_NORM = Patch("torch.nn.modules._functions", "SyncBatchNorm.backward", _around)
 
-# The launcher uses these, and BACKWARD.
+# The launcher uses these, BACKWARD and AFTER_BACKWARD.
 EXIT = Patch("sys", "exit", _before)
-AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
 DDP_FORWARD = Patch(_DDP, "DistributedDataParallel._pre_forward", _before)
 DDP_JOIN = Patch(_DDP, "DistributedDataParallel.join_hook", _before)
 DDP_HOOK = Patch(_DDP, "DistributedDataParallel.register_comm_hook", _around)

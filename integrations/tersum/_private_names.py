@@ -58,10 +58,10 @@ NAMES = {
         _optimizer_state_dict_post_hooks _optimizer_step_post_hooks load_state_dict
         profile_hook_step state_dict""",
     "torch.optim.lr_scheduler": "_opt_called _wrapped_by_lr_sched",
-    "torch.nn.utils.clip_grad": "_clip_grads_with_norm_",
+    "torch.nn.utils.clip_grad": "_clip_grads_with_norm_ clip_grad_value_",
     "torch.amp.grad_scaler:GradScaler": """
-        'found_inf_per_device' _maybe_opt_step found_inf grad_scale scale""",
-    f"{_FSDP1}.sharded_grad_scaler:ShardedGradScaler": "scale",
+        'found_inf_per_device' _maybe_opt_step found_inf grad_scale scale unscale_""",
+    f"{_FSDP1}.sharded_grad_scaler:ShardedGradScaler": "scale unscale_",
     # Process groups and meshes
     _C10D: "FlightRecorderHook _dump_fr_trace_file",
     f"{_C10D}:Backend": "_get_sequence_number_for_group register_abort_hook",

@@ -5,17 +5,16 @@ Muon has many implementations, so it goes by the names of the class and its base
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
 
-_found = WeakIdKeyDictionary()  # the Muons that a search has found, as its keys
-_other_references: list[int] = []  # to each of their classes, after the last search
+from .. import _optimizers
+
+_other_references: list[int] = []  # to each class of Muon, after the last search
 
 
 def is_muon(optimizer: Any) -> bool:
@@ -52,16 +51,8 @@ def _classes(base: type = Optimizer, is_named: bool = False) -> list[type]:
 
 def _count_other_references() -> list[int]:
     """Returns for each class of Muon the number of references that no known object of it holds."""
-    known = [id(type(one)) for one in _found]
+    known = [id(type(one)) for one in _optimizers.living(with_wrappers=True)]
     return [sys.getrefcount(kind) - known.count(id(kind)) for kind in _classes()]
-
-
-def _search() -> None:
-    """Adds the objects of all classes of Muon to those found. It passes over the whole heap."""
-    if classes := _classes():
-        for one in gc.get_referrers(*classes):
-            if any(type(one) is kind for kind in classes):
-                _found[one] = None
 
 
 def living(known: Iterable[Any] = ()) -> list[Any]:
@@ -71,9 +62,10 @@ def living(known: Iterable[Any] = ()) -> list[Any]:
     class, so the heap is searched only if a class has references that were not there before.
     """
     if _count_other_references() != _other_references:
-        _search()
+        _optimizers.search()
         _other_references[:] = _count_other_references()
-    return [*_found, *(one for one in known if is_muon(one) and one not in _found)]
+    found = {id(one): one for one in (*_optimizers.living(with_wrappers=True), *known)}
+    return list(filter(is_muon, found.values()))
 
 
 def names_among(named: Iterable[tuple[str, Tensor]], optimizers: Iterable[Any]) -> list[str]:

@@ -10,13 +10,10 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from .._optimizers import parameters_of as parameters_of
+
 # DDP modules whose all-reduce is still off after the sync() or DeMo that disabled it was closed.
 left_off: weakref.WeakSet[Any] = weakref.WeakSet()
-
-
-def parameters_of(optimizer: Any) -> list[torch.Tensor]:
-    """Returns the parameters of all the optimizer's parameter groups."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def unwrap_optimizer(optimizer: Any) -> Optimizer:

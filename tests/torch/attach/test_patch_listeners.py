@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum import _patches, _unused, _waits
+from tersum.torch._attach.boundary import Boundary
 from tersum.torch._errors import as_in_pytorch
 
 
@@ -67,7 +68,7 @@ def test_listeners_get_the_result_or_are_nested_with_the_last_one_outermost(modu
 
 def test_a_boundary_keeps_only_the_errors_of_a_listener_that_has_not_begun_real_work():
     errors = []
-    boundary = _patches.Boundary(errors.append)
+    boundary = Boundary(errors.append)
 
     def fail(error, crosses=False):
         if crosses:
@@ -98,7 +99,7 @@ def test_a_guarded_function_runs_once_whatever_its_listener_does(listener, resul
         seen.append("call")
         return a - b
 
-    guarded = _patches.Boundary(lambda error: seen.append(type(error))).guard_around(listener)
+    guarded = Boundary(lambda error: seen.append(type(error))).guard_around(listener)
     try:
         found = guarded(original, 5, b=2)
     except TypeError:

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
+from ..._optimizers import flags, living, note, optimizers_of
 from ..._tensors import trainable
-from .._checkpoints.optimizers import flags, living, note, optimizers_of
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of, unwrap_optimizer
 

@@ -6,7 +6,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from .._checkpoints import carrier, entry, optimizers
+from ... import _optimizers
+from .._checkpoints import carrier, entry
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
 from . import boundary, checkpoints
@@ -33,7 +34,7 @@ def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) 
 
 def catch_up(living: list[Any]) -> None:
     """Notes the optimizers among `living`. Of a state that one has loaded, it finds residuals."""
-    for optimizer in optimizers.note_among(living):
+    for optimizer in _optimizers.search(living):
         entry.adopt(optimizer)
     entry.lost_keys[:] = [True] * bool(entry.reloaded)
 

@@ -11,12 +11,13 @@ from typing import Any, Protocol
 import torch
 from torch.optim import Optimizer
 
+from ... import _optimizers
 from .. import _groups
 from .._gradients import boundary
 from .._gradients.forward import weakly
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
-from . import entry, optimizers, replicas
+from . import entry, replicas
 from .entry import State
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
@@ -76,7 +77,7 @@ def carries(parameters: Iterable[torch.Tensor]) -> bool:
 
 def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
     """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), without fetching."""
-    optimizers.note(None, optimizer)
+    _optimizers.note(optimizer)
     found = {key: one for one in carriers() if (key := one.key_in(optimizer)) is not None}
     savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
@@ -112,7 +113,7 @@ class Carrier:
         now and has an optimizer. If all are frozen, it is the first that has an optimizer. Only
         that optimizer carries the state, or its wrapper if any.
         """
-        outer = optimizers.optimizers_of(self.parameters, optimizers.living())
+        outer = _optimizers.optimizers_of(self.parameters, _optimizers.living())
         held = {parameter for one in outer for parameter in parameters_of(one)}
         candidates = [parameter for parameter in self.parameters if parameter in held]
         first = max(candidates, key=lambda parameter: parameter.requires_grad, default=None)

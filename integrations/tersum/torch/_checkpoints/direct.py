@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import threading
 import weakref
 from collections.abc import Callable
@@ -11,12 +10,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ... import _patches
+from ... import _optimizers, _patches
 from .. import _groups, _interruptions
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
-from . import carrier, entry, optimizers, replicas
+from . import carrier, entry, replicas
 from .entry import State
 
 FORMAT = 2  # the version of a rank's state; version 1 always had the exchanges' bytes
@@ -42,16 +41,16 @@ class Residuals:
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         self.is_first = not any(one.rank() for one in reducer._backends)
         self._carrier: carrier.Carrier | None = carrier.Carrier(self)
-        found = optimizers.note_among(gc.get_objects())
-        outer = optimizers.optimizers_of(self._carrier.parameters, found)
+        found = _optimizers.search()
+        outer = _optimizers.optimizers_of(self._carrier.parameters, found)
         for optimizer in filter(entry.is_in_groups, outer):
             entry.adopt(optimizer)
         for optimizer in found:  # A wrapper may have copied its groups' keys.
-            if optimizers.optimizers_of(self._carrier.parameters, [optimizer]):
+            if _optimizers.optimizers_of(self._carrier.parameters, [optimizer]):
                 entry.drop_from_groups(optimizer)
         undo = reducer._undo
         undo.callback(self._close)
-        undo.callback(_patches.NEW_OPTIMIZER.add(_own(optimizers.note)))
+        undo.callback(_optimizers.follow())
         undo.callback(_patches.LOADED_OPTIMIZER.add(_own(entry.on_load)))
         undo.callback(_patches.SAVED_OPTIMIZER.add(_own(carrier.on_save)))
         if self.is_replicated:

@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from ... import _optimizers
 from .._gradients.rollback import steps_of
 from .._wrappers import parameters_of
-from . import optimizers
 
 State = dict[str, Any]
 
@@ -147,7 +147,7 @@ def on_load(_: None, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> Non
         loaded.pop(parameter, None)
         if saved and str(index) in saved:
             loaded[parameter] = saved[str(index)]
-    optimizers.note(None, optimizer)  # A copy of an optimizer is not known yet.
+    _optimizers.note(optimizer)  # A copy of an optimizer is not known yet.
     forget_with_optimizers()
 
 
@@ -182,7 +182,7 @@ def take(parameters: Iterable[torch.Tensor]) -> tuple[list[list[State]], bool]:
 
 def forget_with_optimizers(*_: object) -> None:
     """Lets go of the loaded parameters that no optimizer has, now and whenever one is freed."""
-    holders = optimizers.optimizers_of(reloaded, optimizers.living())
+    holders = _optimizers.optimizers_of(reloaded, _optimizers.living())
     reloaded.intersection_update(one for its in holders for one in parameters_of(its))
     for parameter in loaded.keys() - reloaded:
         del loaded[parameter]

@@ -92,7 +92,7 @@ def _before_gather(model: Any, part: int | None) -> None:
 
 def _on_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
     """Notes a new optimizer."""
-    optimizer_state.note(None, optimizer)
+    optimizer_state.note(optimizer)
     if _torch_private.is_initialised(optimizer):
         ending.steps.follow(optimizer)
 
