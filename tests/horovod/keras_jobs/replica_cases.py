@@ -104,6 +104,34 @@ def test_a_tape_fails_the_second_step_unless_the_first_was_followed_by_a_broadca
 
 @only_tensorflow
 @both_modes
+@pytest.mark.parametrize("kind", ["sam", "noise"])
+def test_each_rank_may_shift_its_weights_for_a_pass(kind, is_graph):
+    """SAM's first pass has equal replicas. With noise no pass has, but there was a broadcast."""
+    variable = tf.Variable([1.0 + RANK * (kind == "noise")])
+    optimizer = horovod.tensorflow.DistributedOptimizer(SGD(0.25))
+
+    def gradient():
+        with horovod.tensorflow.DistributedGradientTape(tf.GradientTape()) as tape:
+            loss = variable**2 / 2
+        return tape.gradient(loss, variable)
+
+    def step():
+        shift = (2 * RANK - 1) * (gradient() if kind == "sam" else tf.ones(1))
+        variable.assign_add(shift)
+        result = gradient()
+        variable.assign_sub(shift)
+        optimizer.apply_gradients([(result, variable)])
+
+    step = tf.function(step, autograph=False) if is_graph else step
+    if kind == "noise":
+        hvd.broadcast_variables([variable], 0)
+    for _ in range(3):
+        step()
+    assert variable.numpy() == [0.75**3]
+
+
+@only_tensorflow
+@both_modes
 def test_nan_and_local_variables_are_no_difference(is_graph):
     nan, local = tf.Variable([1, [np.nan, -np.nan][RANK]]), tf.Variable(1.0 * RANK)
     optimizer = horovod.tensorflow.DistributedOptimizer(SGD(0.1))

@@ -73,6 +73,21 @@ def test_a_local_term_after_the_tape_is_averaged_by_the_optimizer():
     assert variable.numpy() == [-2.5]
 
 
+@both_modes
+def test_sum_takes_no_gradient_for_summed_because_it_is_equal(mode):
+    variable, optimizer = tf.Variable([0.0]), hvd.DistributedOptimizer(SGD(1.0), op=hvd.Sum)
+    apply = mode(lambda gradient: optimizer.apply_gradients([(gradient, variable)]))
+    waiting = gradients_of(lambda: variable * (5 + RANK), variable, op=hvd.Sum)
+    for doubtful in tf.ones(1), waiting / 2:  # a local gradient, and a clipped sum
+        with pytest.raises(tf.errors.OpError, match="equal on all ranks.*a plain optimizer"):
+            apply(doubtful)
+    for gradient, expected in (tf.zeros(1), 0), (tf.ones(1) * RANK, -1), (waiting, -12):
+        apply(gradient)
+        assert variable.numpy() == [expected]
+    apply(tf.ones(1))  # No result waits any more.
+    assert variable.numpy() == [-14]
+
+
 def test_a_train_step_with_two_optimizers_trains_like_one_process():
     class TwoParts(keras.Model):
         def __init__(self, wrap):

@@ -115,7 +115,7 @@ def _reduce_eagerly(
         is_graph=False,
         stage=_stage,
         may_overflow=not np.isfinite(_sum_of(parts)),
-        checksum_of=lambda index: int(_fingerprint(prepared[index])),
+        hash_of=lambda index: int(_fingerprint(prepared[index])),
     )
     if reducer.check:
         reducer.check(list(map(int, _digests(checked))))
@@ -146,7 +146,7 @@ class _HostSide:
         reducer, site, local = self._reducer, self._site, _regrouped(arrays, self._layout)
         known: dict[int, int] = dict(zip(self._hashed, hashes.tolist()))
 
-        def checksum_of(index: int) -> int:
+        def hash_of(index: int) -> int:
             if index in known:
                 return known[index]
             with graphs.eager_mode():  # The graph was traced before any tape had the variable.
@@ -162,7 +162,7 @@ class _HostSide:
                 stage=_stage,
                 backward=Backward(site, int(number), float(scale)),
                 may_overflow=not np.isfinite(total),
-                checksum_of=checksum_of,
+                hash_of=hash_of,
             )
             self._checks.extend([reducer.check] if reducer.check else [])
             flags = np.array(reduced is not None), np.array(reducer.check is not None)

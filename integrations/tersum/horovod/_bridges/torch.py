@@ -134,7 +134,7 @@ def reduce(
             stage=link.stage,
             backward=backward,
             may_overflow=_may_overflow(local),
-            checksum_of=lambda index: 0 if (own := local[index]) is None else digest_of(own.tensor),
+            hash_of=lambda index: 0 if (own := local[index]) is None else digest_of(own.tensor),
         )
     if reducer.check:
         reducer.check([digest_of_replica(_tensor_of(value)) for value in values])

@@ -57,7 +57,7 @@ class Plan:
         self._scale = 1.0  # the loss scale that the residuals have
         self._velocities = Velocities([], {})  # of compressors that apply the optimizer's momentum
         self.other_counts: collections.Counter[str] = collections.Counter()
-        self.replicas = Replicas()
+        self.replicas = Replicas(options.process_set)
         self.early = EarlyStart(self, options.process_set)
         self.lock = threading.RLock()  # for a step, since any thread may save
         # The names under which a checkpoint has put variables into the exchange, until their step.

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from .._basics import guarded
+from .._basics import Average, Max, Min, guarded
 from . import calls, plain
 from .checkpoints import load_deferred
 from .early import Backward
@@ -23,6 +23,7 @@ from .sources import (
     Sparse,
     added,
     as_dense,
+    checksum_of,
     is_finite,
     kind_of,
     times,
@@ -62,6 +63,35 @@ class _Step(NamedTuple):
         )
 
 
+def _take_mark(source: Source, gradient: Gradient) -> int:
+    """Returns a checksum that is odd unless the gradient is a tape's sum, whose mark it removes.
+
+    Zeros are their own sum. The other marks stay, since their results may still be applied.
+    """
+    mark = Reduced(False, checksum := checksum_of(gradient))
+    if mark in source.pending:
+        source.pending.remove(mark)
+        return 2 * checksum
+    return 2 * checksum + bool(checksum)
+
+
+def _combined(first: Any, second: Any) -> int:
+    """Returns the checksum of two backward passes, which is odd if either is."""
+    return 2 * hash((first, second)) + int((first | second) & 1)
+
+
+def _refuse_doubtful(vote: Vote, step: _Step) -> None:
+    """Raises ValueError on all ranks for a gradient that may be a changed sum, or may need one."""
+    for index, (source, checksum) in enumerate(zip(step.sources, step.checksums)):
+        if checksum and checksum % 2 and vote.is_reduced(index):
+            raise ValueError(
+                f"the gradient of {source.name} is equal on all ranks, but is no unchanged result "
+                "of the DistributedGradientTape or compute_gradients() that has reduced that "
+                "variable. So Tersum cannot tell whether it is summed already: give the tape's "
+                "gradients to a plain optimizer, or use op=hvd.Average"
+            )
+
+
 class Reducer:
     """Accumulates and reduces gradients. It never changes those that it gets.
 
@@ -79,6 +109,7 @@ class Reducer:
         self._sums: dict[Source, Gradient] = {}
         self._checksums: dict[Source, int | None] = {}  # of all that is in a sum
         self._sums_may_overflow = False
+        self._adds_up = options.op not in (Average, Min, Max)  # A second reduction would harm.
         self._factor = 1 / options.passes if options.averages_passes else 1
         # If reduce() has set it, the caller passes it the digest of each variable, on all ranks.
         self.check: Callable[[Sequence[int]], None] | None = None
@@ -140,7 +171,7 @@ class Reducer:
         stage: Stage = _on_host,
         backward: Backward | None = None,
         may_overflow: bool = True,
-        checksum_of: Callable[[int], int] | None = None,
+        hash_of: Callable[[int], int] | None = None,
     ) -> list[Gradient] | None:
         """Returns the reduced gradients, or None if the step needs further backward passes.
 
@@ -149,22 +180,26 @@ class Reducer:
         is_graph: whether each result must be None, sparse or dense just like its input.
         backward: the pass that has offered these gradients.
         may_overflow: False if the framework has found all gradients finite.
-        checksum_of: hashes the gradient with an index. A framework without tapes needs none.
+        hash_of: hashes the gradient with an index. A framework without tapes needs none.
         """
         kinds = list(map(kind_of, gradients)) if is_graph else None
         with self.plan.lock:
             self.check, checksums = None, []
             for index, source in enumerate(sources):
                 source.reductions += 1
-                is_marked = applies and source.pending and source.pending[0] is Reduced.SHARED
-                checksums.append(checksum_of(index) if is_marked and checksum_of else None)
+                if not (applies and source.pending and not source.pending[0].is_local):
+                    checksums.append(None)
+                elif self._adds_up:
+                    checksums.append(_take_mark(source, gradients[index]))
+                else:
+                    checksums.append(hash_of(index) if hash_of else None)
             options = scale, applies, may_overflow, stage, backward
             step = self._accumulate(_Step(sources, gradients, checksums, kinds, *options))
             results = None if step is None else list(step.gradients)
             if step is not None and not self.is_alone(sources):
                 results = guarded(self._step, step)
             for source in sources:
-                if applies and source.pending:
+                if applies and source.pending and (source.pending[0].is_local or not self._adds_up):
                     source.pending.popleft()
             return results
 
@@ -178,7 +213,7 @@ class Reducer:
             if source not in totals:
                 self._sums[source] = added(self._sums.get(source), gradient, source)
             both = self._checksums.get(source, 0), own
-            self._checksums[source] = None if None in both else hash(both)
+            self._checksums[source] = None if None in both else _combined(*both)
             self._sums_may_overflow |= step.may_overflow or source.dtype == np.float16
         if self.passes:
             return None
@@ -194,17 +229,18 @@ class Reducer:
 
     def _step(self, step: _Step) -> list[Gradient]:
         """Reduces the gradients that all ranks share, and scales the local ones."""
-        results, indices, marks = list(step.gradients), [], []
+        results, indices = list(step.gradients), []
         for index, source in enumerate(step.sources):
-            is_scaled = step.applies and source.pending and source.pending[0] is Reduced.LOCAL
+            is_scaled = step.applies and source.pending and source.pending[0].is_local
             is_local = is_scaled or source in self.local
-            marks.append(Reduced.LOCAL if is_local else Reduced.SHARED)
             if not is_local:
                 indices.append(index)
             elif not is_scaled and self.options.scale_local_gradients:
                 results[index] = times(results[index], 1 / self.options.process_set.size())
         shared = step.part(indices)
         vote = self._vote(shared, step.may_overflow and not all(map(is_finite, step.gradients)))
+        if self._adds_up:
+            _refuse_doubtful(vote, shared)
         if vote.wants_check:
             self.check = functools.partial(self._check, vote, indices, shared.sources, step.applies)
         reduced = self._exchange(vote, shared)
@@ -213,8 +249,10 @@ class Reducer:
             reduced = [times(gradient, np.nan) for gradient in reduced]
         for index, result in zip(indices, reduced):
             results[index] = result
-        for source, mark in zip(step.sources, marks):
-            source.pending.extend([] if step.applies else [mark])
+        for source, result in () if step.applies else zip(step.sources, results):
+            is_local = source in self.local
+            is_hashed = self._adds_up and source.is_variable and not is_local
+            source.pending.append(Reduced(is_local, checksum_of(result) if is_hashed else None))
         return results
 
     def _vote(self, step: _Step, has_overflow: bool) -> Vote:
@@ -228,7 +266,7 @@ class Reducer:
             signature=self.plan.signature(step.sources),
             has_overflow=has_overflow,
             wants_check=any(
-                gradient is not None and self.plan.replicas.is_open(source)
+                gradient is not None and self.plan.replicas.is_open(source, step.applies)
                 for source, gradient in zip(step.sources, step.gradients)
             ),
             has_loaded=self.options.spec is not None and any(s.loaded for s in step.sources),
@@ -246,7 +284,7 @@ class Reducer:
         self.check = None
         own = [int(digests[index]) for index in shared]
         kinds = [vote.kind(index) for index in range(len(shared))]
-        self.plan.replicas.check(sources, own, kinds, applies, self.options.process_set)
+        self.plan.replicas.check(sources, own, kinds, applies)
 
     def _exchange(self, vote: Vote, step: _Step) -> list[Gradient]:
         """Sends each gradient in the way that suits it, and returns the results."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,24 +20,36 @@ _REMEDY = "hvd.callbacks.BroadcastGlobalVariablesCallback(0) or hvd.broadcast_va
 coming_broadcasts: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
+def note_broadcast(sources: Iterable[Source], process_set: Any) -> None:
+    """Notes that the ranks of a process set get the same values of these variables."""
+    for source in sources:
+        source.broadcast_among = set(process_set.ranks) if process_set.process_set_id else None
+
+
 class Replicas:
     """Follows the variables of an optimizer, or of all tapes, until their replicas agree.
 
-    An optimizer's second step begins when it applies a variable's gradient again. A tape does not
-    see the updates, and a step may ask for several gradients. So its second step begins when it
-    gets the same list of variables again, and they have changed.
+    An optimizer compares a variable when it applies its gradient for the second time. In a pass, a
+    program may have shifted the weights on purpose, as SAM does, and a tape sees only passes. So a
+    tape is content once the replicas were equal, or have been broadcast. Otherwise it takes the
+    second step to begin when it gets the same list of variables again, and they have changed.
     """
 
-    def __init__(self) -> None:
-        self._agreed: weakref.WeakSet[Source] = weakref.WeakSet()
+    def __init__(self, process_set: Any) -> None:
+        self._process_set = process_set
+        # For tapes, and for the calls that apply.
+        self._agreed: list[weakref.WeakSet[Source]] = [weakref.WeakSet(), weakref.WeakSet()]
         # A variable's first digest in each list that it has been in, or under None when applied.
         self._first: weakref.WeakKeyDictionary[Source, dict[int | None, int]] = (
             weakref.WeakKeyDictionary()
         )
 
-    def is_open(self, source: Source) -> bool:
+    def is_open(self, source: Source, applies: bool) -> bool:
         """Returns whether a variable's replicas are yet to be compared."""
-        return source.is_variable and not source.may_differ and source not in self._agreed
+        if not source.is_variable or source.may_differ or source in self._agreed[applies]:
+            return False
+        ranks = source.broadcast_among
+        return applies or not (ranks is None or ranks.issuperset(self._process_set.ranks))
 
     def check(
         self,
@@ -45,7 +57,7 @@ class Replicas:
         digests: Sequence[int],
         kinds: Sequence[type],
         applies: bool,
-        process_set: Any,
+        name: str | None = None,
     ) -> None:
         """Raises RuntimeError on all ranks if variables differ in their second step. Collective.
 
@@ -55,19 +67,20 @@ class Replicas:
         now = {
             source: digest
             for source, digest, kind in zip(sources, digests, kinds)
-            if self.is_open(source) and kind is not type(None)
+            if self.is_open(source, applies) and kind is not type(None)
         }
         before = self._first_digests(now, use)
         is_second = bool(before) and (applies or any(now[s] != before[s] for s in before))
         is_final = is_second and not coming_broadcasts
         own = [None if is_final and s not in before else now.get(s) for s in sources]
-        (maxima,) = calls.allreduce([np.array(table_of(own, is_final), np.int64)], Max, process_set)
+        table = np.array(table_of(own, is_final), np.int64)
+        (maxima,) = calls.allreduce([table], Max, self._process_set, name)
         agree = compare([source.name for source in sources], maxima.tolist(), _REMEDY)
-        for source, kind, is_so in zip(sources, kinds, agree):
+        for source, digest, kind, is_so in zip(sources, own, kinds, agree):
             # A GPU adds the rows of a sparse gradient in any order, which changes last bits.
-            has_begun_equal = source in now and kind is not np.ndarray and not is_final
-            if is_so and (source in before or has_begun_equal):
-                self._agreed.add(source)
+            is_enough = source in before or not applies or kind is not np.ndarray
+            if is_so and is_enough and digest is not None:
+                self._agreed[applies].add(source)
 
     def _first_digests(self, now: Mapping[Source, int], use: int | None) -> dict[Source, int]:
         """Returns the first digests of the variables that have had this use, and notes the rest."""

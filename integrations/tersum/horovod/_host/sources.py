@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import abc
 import collections
-import enum
 import re
 import weakref
+import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple, Union
 
@@ -60,11 +60,11 @@ Dense = Union[Array, Resident]
 Gradient = Union[Dense, Sparse, None]
 
 
-class Reduced(enum.Enum):
-    """Says what a tape or compute_gradients() has done to a gradient that is yet to be applied."""
+class Reduced(NamedTuple):
+    """Marks a result of a tape or of compute_gradients() that is yet to be applied."""
 
-    SHARED = enum.auto()
-    LOCAL = enum.auto()
+    is_local: bool
+    checksum: int | None = None  # of a sum, by checksum_of()
 
 
 class Source:
@@ -85,6 +85,7 @@ class Source:
         self.plan: Callable[[], Any] = lambda: None  # returns the Plan that has last reduced it
         self.loaded: Any = None  # the checkpoints.Saved from which its next step goes on
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
+        self.broadcast_among: set[int] | None = set()  # the ranks of its last one; None for all
         self.reductions = 0  # how often a Reducer has been given its gradient
 
 
@@ -157,6 +158,15 @@ def added(total: Gradient, gradient: Gradient, source: Source) -> Gradient:
         return Sparse(*(np.concatenate(pair) for pair in zip(total, gradient)))
     first, second = (np.asarray(as_dense(one, source)) for one in (total, gradient))
     return np.asarray(first + second)
+
+
+def checksum_of(gradient: Gradient) -> int:
+    """Returns a hash of a gradient's bytes, which is 0 if all its values are zero."""
+    parts = gradient if isinstance(gradient, Sparse) else [] if gradient is None else [gradient]
+    arrays = [np.ascontiguousarray(part).reshape(-1) for part in parts]
+    if not arrays or not arrays[0].any():
+        return 0
+    return 1 + sum(zlib.crc32(array.view(np.uint8).data) for array in arrays)
 
 
 def is_finite(gradient: Gradient) -> bool:

@@ -11,6 +11,8 @@ from .._basics import Average, operator_of
 from .._bridges import without_autograph
 from .._compression import Compression
 from .._host import calls
+from .._host.replicas import note_broadcast
+from .._host.sources import source_of
 from ..common.process_sets import global_process_set
 from ._backend import evaluated, has_sessions, keras, to_numpy, variables_among, wait_for_steps
 
@@ -88,6 +90,7 @@ def broadcast_variables(
         results = calls.broadcast(list(map(_array, variables)), root_rank, process_set)
         for variable, result in zip(variables, results):
             variable.assign(result)
+        note_broadcast(map(source_of, variables), process_set)
 
 
 def broadcast_global_variables(root_rank: int) -> None:

@@ -142,10 +142,10 @@ def DistributedGradientTape(
     The tape knows a loss scale only if its target is the very result of scale_loss() or
     get_scaled_loss(). It refuses compressors that apply momentum.
 
-    A DistributedOptimizer does not send the tape's results again if they are still bitwise
-    identical on all ranks, as after clipping. Up to 16 results for one variable may wait to be
-    applied. If you never apply one, a later gradient that is identical on all ranks counts as
-    reduced, so Sum does not add it up. The same holds for compute_gradients() in tf-keras.
+    A DistributedOptimizer does not send the tape's results again. Up to 16 of them may wait for
+    each variable. With Average, any gradient counts as one that is bitwise identical on all ranks,
+    as after clipping. With Sum it must be unchanged: while a result waits, another gradient that is
+    identical on all ranks raises ValueError. The same holds for compute_gradients() in tf-keras.
     """
     if not isinstance(gradtape, tf.GradientTape):
         raise ValueError(f"DistributedGradientTape() takes a tf.GradientTape, and not {gradtape!r}")

@@ -19,6 +19,8 @@ from .._bridges import without_autograph
 from .._bridges.tensorflow import tf
 from .._common import *  # noqa: F403 (libraries import rank() and the like from here)
 from .._compression import Compression
+from .._host.replicas import note_broadcast
+from .._host.sources import source_of
 from .._operator import collectives, graphs, host
 from .._operator.collectives import Call
 from ..common.process_sets import global_process_set
@@ -201,6 +203,7 @@ def broadcast_(
     """Gives the variables the values that they have on `root_rank`, and returns these values."""
     variables = variables_among(variables)
     values = _broadcast(variables, root_rank, name, process_set)
+    note_broadcast(map(source_of, variables), process_set)
     assigned = [variable.assign(value) for variable, value in zip(variables, values)]
     if not _has_sessions():
         return values
