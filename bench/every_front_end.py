@@ -131,7 +131,7 @@ def jax_step(_: str, rows: Any, first: list[Any], is_alone: bool) -> Step:
 
     def update(weights: Any, kept: Any) -> tuple[Any, Any]:
         gradients = jax.grad(lambda w: (through(rows, w, jax_nap) ** 2).mean())(weights)
-        updates, kept = optimizer.update(gradients, kept)
+        updates, kept = optimizer.update(gradients, kept, weights)
         return optax.apply_updates(weights, updates), kept
 
     compiled = jax.jit(update, donate_argnums=0)

@@ -78,7 +78,7 @@ def compare_steps(spec, dtype, change):
         expected, other = jax.block_until_ready(reference.update(jax.device_put(own, CPU), other))
         if number != 1:
             worst = np.maximum(worst, distance(result, expected))
-    assert ours.update.averager._exchange.on_device == ON_GPU
+    assert ours.update.handle.averager._exchange.on_device == ON_GPU
     return worst
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, cast, runtime_checkable
 
 import numpy as np
 
@@ -35,6 +35,14 @@ class Step(Protocol):
 
     def finish(self, numbers: Arrays, gradients: Sequence[Buffer]) -> None:
         """Lends all gradients, also those that were offered. It overwrites them and `numbers`."""
+
+
+@runtime_checkable
+class CopyingStep(Protocol):
+    """A Step that needs no gradient again after its offer, since it has made a copy."""
+
+    def copy_of(self, index: int) -> Buffer:
+        """Returns that copy, which finish() gets in the gradient's place."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,10 +103,20 @@ class _Lowering:
                 offer = functools.partial(self._offer, index)
                 given = [values[index], *begun], [self.split(types)[2][index], _TICKET]
                 tickets += emitter.lend(offer, *given, [_TICKET], is_ordered=False)
-        finish = functools.partial(self._finish, None if early else begin)
+        # On a CPU, XLA maps the memory of all that it holds at once anew in each step, which takes
+        # longer than a step's copies. So it gets these back one by one, and can reuse the memory.
+        is_freed = emitter.platform == "cpu" and isinstance(self.step, CopyingStep)
+        start, freed = self.first + self.numbers, early if is_freed else []
+        kept = sorted(set(range(len(operands))) - {start + index for index in freed})
+        finish = functools.partial(self._finish, None if early else begin, frozenset(freed))
         # A scheduler that follows operands depth first meets the offers in their order.
-        given = [*tickets, *operands], [_TICKET] * len(tickets) + types
-        return emitter.lend(finish, *given, types, in_place=True)
+        kept_types = [types[place] for place in kept]
+        given = [*tickets, *(operands[i] for i in kept)], [_TICKET] * len(tickets) + kept_types
+        results = dict(zip(kept, emitter.lend(finish, *given, kept_types, in_place=True)))
+        for index in reversed(freed):
+            collect = functools.partial(self._collect, index)
+            (results[start + index],) = emitter.lend(collect, [], [], [types[start + index]])
+        return [results[place] for place in range(len(operands))]
 
     def _run_on_copies(self, _inputs: Arrays, outputs: Arrays) -> None:
         first, numbers, gradients = self.split(outputs)
@@ -112,12 +130,24 @@ class _Lowering:
     def _offer(self, index: int, stream: int | None, inputs: Any, _: Any) -> None:
         self.step.offer(index, Buffer.lent(inputs[0], stream))
 
-    def _finish(self, begin: Any, stream: int | None, _: Any, outputs: Any) -> None:
-        first, numbers, gradients = self.split(outputs)
+    def _copy_of(self, index: int) -> Buffer:
+        return cast(CopyingStep, self.step).copy_of(index)
+
+    def _finish(
+        self, begin: Any, freed: frozenset[int], stream: int | None, _: Any, outputs: Any
+    ) -> None:
+        first, numbers, lent = self.split(outputs)
         if begin:
             begin(stream, first, ())
         targets = [Buffer.lent(one, stream) for one in numbers]
-        values = [np.array(one) for one in targets]
-        self.step.finish(values, [Buffer.lent(one, stream) for one in gradients])
+        values, rest = [np.array(one) for one in targets], iter(lent)
+        gradients = [
+            self._copy_of(index) if index in freed else Buffer.lent(next(rest), stream)
+            for index in range(len(lent) + len(freed))
+        ]
+        self.step.finish(values, gradients)
         for target, value in zip(targets, values):
             target.write(value)
+
+    def _collect(self, index: int, stream: int | None, _: Any, outputs: Any) -> None:
+        Buffer.lent(outputs[0], stream).write(self._copy_of(index))

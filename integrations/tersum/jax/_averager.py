@@ -9,7 +9,7 @@ but each k-th.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
+import json
 import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,17 +19,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._communicator import Communicator
+from .._exchange.fetch import hand_out
 from .._exchange.kept import KeptExchange
-from .._exchange.replicas import compare, table_of
+from .._exchange.replicas import WAIVER, compare, table_of
 from .._library import InvalidArgument
+from .._settings import variable
 from .._xla.buffers import Buffer
-from .._xla.private import Arrays
 from . import _job
 from ._exchange import Choice, Exchange
 from ._trees import Leaf, byte_count
 
 FIRST_STAMP = 0
 COUNTERS = ("steps", "dropped_steps", "sent_bytes", "dense_bytes", "slices", "overdrawn_slices")
+_SECOND_THREAD = (
+    "the step of average_gradients() has been rolled back: call Tersum from a single thread"
+)
 _Velocities = dict[str, NDArray[Any]]
 
 
@@ -66,7 +70,7 @@ class Averager:
         self, compressor: str | None, rules: Mapping[str, str], momentum: float | None
     ) -> None:
         """Stores the arguments of average_gradients(). Nothing is sent before the first step."""
-        self._choice = Choice(compressor, dict(rules), momentum)
+        self.choice = Choice(compressor, dict(rules), momentum)
         self._lock = threading.RLock()
         self._exchange: Exchange | None = None
         self._residuals = KeptExchange()
@@ -78,27 +82,31 @@ class Averager:
         # The stamp with which a tree's first step began, or None once its replicas have agreed.
         self._first_stamps: dict[Sequence[Leaf], int | None] = {}
 
+    def has_made(self, stamps: Sequence[int]) -> bool:
+        """Returns whether one of these stamps is the last step's result, or else its input."""
+        return any(
+            stamp != FIRST_STAMP and stamp in (self._committed_stamp, self._provisional_stamp)
+            for stamp in stamps
+        )
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether a state of load() waits for the next step."""
+        return self._loaded is not None
+
     def begin(
-        self, leaves: Sequence[Leaf], first: Arrays, depths: Sequence[int], on_device: bool
+        self, leaves: Sequence[Leaf], stamp: int, depths: Sequence[int], on_device: bool
     ) -> None:
         """Begins a step for the gradients that `leaves` describe. It is collective and blocks.
 
-        It raises Mismatch if the ranks' calls differ, and InvalidArgument if the stamp does not
-        belong to the residuals. The last two arguments are those of Step.begin().
+        It raises InvalidArgument if the stamp does not belong to the residuals. The last two
+        arguments are those of Step.begin().
 
-        first: Three scalars. The stamp is the number in the optimizer state that the program has
-            passed. If it is the result of the last step, that step is committed. If it is that
-            step's input, it is rolled back. The others are only compared between ranks: how many
-            steps an enclosing optax.apply_if_finite() has skipped, and whether update() has the
-            parameters.
+        stamp: the number in the optimizer state that the program has passed. If it is the result of
+            the last step, that step is committed. If it is that step's input, it is rolled back.
         """
-        world, (stamp, skipped, has_params) = _job.world(), map(int, first)
+        world = _job.world()
         with self._lock:
-            lines = [
-                *self._describe(leaves, stamp, skipped),
-                f"{'' if has_params else 'no '}params",
-            ]
-            on_device = _job.agree(world, lines, on_device)
             self._counters["sent_bytes"] += _job.AGREED_BYTES * (world.size - 1)
             if not leaves:
                 return
@@ -114,10 +122,7 @@ class Averager:
         """Yields the exchange of the step that has begun. An error rolls that step back."""
         with self._lock:
             if self._exchange is None or not _job.open_step:
-                raise InvalidArgument(
-                    "the step of average_gradients() has been rolled back: call Tersum from a "
-                    "single thread"
-                )
+                raise InvalidArgument(_SECOND_THREAD)
             try:
                 yield self._exchange
             except BaseException:
@@ -128,6 +133,13 @@ class Averager:
         """Starts to average the gradient of a leaf, and does not wait."""
         with self._in_step() as exchange:
             exchange.offer(index, gradient)
+
+    def copy_of(self, index: int) -> Buffer:
+        """Returns the copy of an offered gradient, which holds its average after finish()."""
+        exchange = self._exchange
+        if exchange is None:
+            raise InvalidArgument(_SECOND_THREAD)
+        return exchange.copy_of(index)
 
     def finish(self, gradients: Sequence[Buffer]) -> int:
         """Overwrites all gradients by their averages, and returns the step's stamp. It blocks."""
@@ -142,25 +154,28 @@ class Averager:
 
     def must_check(self, leaves: Sequence[Leaf], stamp: int) -> bool:
         """Returns whether the first step was kept, and the replicas are yet to be compared."""
-        return self._first_stamps.get(leaves) not in (None, stamp)
+        return stamp != FIRST_STAMP and self._first_stamps.get(leaves) not in (None, stamp)
 
-    def check(self, leaves: Sequence[Leaf], names: Sequence[str], digests: Sequence[int]) -> None:
-        """Raises RuntimeError on all ranks if their parameters' digests differ. Collective."""
-        found = dict(zip(names, digests))
-        table = np.array(table_of([found.get(leaf.name) for leaf in leaves]), np.int64)
-        _job.world().all_reduce(table, op="max")
-        compare([leaf.name for leaf in leaves], table.tolist(), "tersum.jax.broadcast()")
+    def check(self, leaves: Sequence[Leaf], digests: Mapping[str, int]) -> None:
+        """Raises RuntimeError on all ranks if their replicas differ, or may differ. Collective.
+
+        digests: those of the parameters by name. It is empty if update() has not got them.
+        """
+        world = _job.world()
+        if digests:
+            table = np.array(table_of([digests.get(leaf.name) for leaf in leaves]), np.int64)
+            world.all_reduce(table, op="max")
+            compare([leaf.name for leaf in leaves], table.tolist(), "tersum.jax.broadcast()")
+        elif world.size > 1:
+            is_excused = variable(WAIVER) == "0" or _job.has_broadcast.is_set()
+            if not world.all_reduce(np.array([is_excused], np.uint8), op="max")[0]:
+                raise RuntimeError(
+                    "update() gets no parameters, so Tersum cannot check that the ranks have the "
+                    "same ones: pass them to update(), or broadcast them with "
+                    "tersum.jax.broadcast(). If the replicas are equal by other means, or are "
+                    f"meant to differ, set the environment variable {WAIVER}=0"
+                )
         self._first_stamps[leaves] = None
-
-    def _describe(self, leaves: Sequence[Leaf], stamp: int, skipped: int) -> list[str]:
-        """Describes a call of begin() in lines of text, which the caller compares between ranks."""
-        return [
-            f"average_gradients{tuple(self._choice)}",
-            *map(str, leaves),
-            f"skipped {skipped} steps (put apply_if_finite() after average_gradients())",
-            f"an optimizer's state with the stamp {stamp}",
-            "no loaded state" if self._loaded is None else "a state of load_state_dict()",
-        ]
 
     def _settle(self, exchange: Exchange, stamps: Sequence[int]) -> bool:
         """Commits or rolls back the last step, so that the residuals match an optimizer state.
@@ -215,7 +230,7 @@ class Averager:
             else:
                 self._residuals.forget()
         self._exchange = self._provisional_stamp = None
-        made = Exchange(self._residuals, world, leaves, self._choice, depths, on_device)
+        made = Exchange(self._residuals, world, leaves, self.choice, depths, on_device)
         if self._loaded is not None:
             _restore_on_all(made, self._loaded)
         elif made.has_state and stamp != FIRST_STAMP:
@@ -223,7 +238,9 @@ class Averager:
                 "this run resumes from an optimizer state without its residuals: save them with "
                 "tersum.jax.state_dict(average, opt_state, all_ranks=True), and restore them with "
                 "tersum.jax.load_state_dict(average, residuals). To resume without them, call "
-                "tersum.jax.load_state_dict(average, None)"
+                "tersum.jax.load_state_dict(average, None). If a function creates "
+                "average_gradients() anew, as under optax.inject_hyperparams(), create it once "
+                "outside that function"
             )
         self._exchange, self._loaded = made, None
         return made
@@ -261,6 +278,32 @@ class Averager:
             self._first_stamps.clear()
             self._residuals.waiting, self._loaded = saved
 
+    def share_loaded(self) -> None:
+        """Gives each rank its part of the states that any ranks have got by load(). Collective.
+
+        Raises InvalidArgument on all ranks if a state is damaged, or if a rank has not called
+        load() and the others lack its state.
+        """
+        world = _job.world()
+        with self._lock:
+            velocities = self._loaded or {}
+            shapes = {name: one.shape for name, one in velocities.items()}
+            own = json.dumps(shapes if self.is_loaded else None).encode()
+            by_rank = [json.loads(text) for text in _job.gather_bytes(world, own)]
+            read = self._residuals.waiting if self.is_loaded else []
+            exchanges, holder, missing = hand_out(world, read)
+            if missing and None in by_rank:
+                raise InvalidArgument(
+                    f"rank {by_rank.index(None)} has not called load_state_dict(), and the loaded "
+                    f"state is incomplete ({missing}): load on all ranks, or save with "
+                    "all_ranks=True"
+                )
+            if holder >= 0 and world.rank != holder:
+                velocities = {k: np.empty(v, np.float32) for k, v in by_rank[holder].items()}
+            for values in velocities.values() if holder >= 0 else ():
+                world.broadcast(values.reshape(-1), root=holder)
+            self.load(Saved(list(map(bytes, exchanges)), velocities))
+
     def statistics(self) -> dict[str, int]:
         """Returns this rank's totals of steps, dropped steps, bytes and slices, by name.
 
@@ -287,45 +330,3 @@ def _restore_on_all(exchange: Exchange, velocities: _Velocities) -> None:
     for rank, text in enumerate(_job.gather_bytes(exchange.world, problem.encode())):
         if text:
             raise InvalidArgument(f"rank {rank} cannot load its state: {text.decode()}")
-
-
-@dataclasses.dataclass(frozen=True)
-class Step:
-    """The callbacks through which a JAX program averages one step's gradients."""
-
-    averager: Averager
-    leaves: tuple[Leaf, ...]
-
-    def begin(self, first: Arrays, depths: Sequence[int], on_device: bool) -> None:
-        """Does what Averager.begin() does."""
-        self.averager.begin(self.leaves, first, depths, on_device)
-
-    def offer(self, index: int, gradient: Buffer) -> None:
-        """Does what Averager.offer() does."""
-        self.averager.offer(index, gradient)
-
-    def finish(self, numbers: Arrays, gradients: Sequence[Buffer]) -> None:
-        """Overwrites the gradients by their averages over all ranks. Collective and blocking.
-
-        The first of `numbers` is the stamp, which identifies the last step and is overwritten with
-        the new one. The second says whether update() has the parameters, and stays true only if
-        their replicas must be compared now.
-        """
-        stamp, checks = numbers
-        last = int(stamp)
-        if gradients:
-            stamp[...] = self.averager.finish(gradients)
-        checks[...] = checks and self.averager.must_check(self.leaves, last)
-
-
-@dataclasses.dataclass(frozen=True)
-class Check:
-    """The callback through which a JAX program compares the replicas of the parameters `names`."""
-
-    averager: Averager
-    leaves: tuple[Leaf, ...]
-    names: tuple[str, ...]
-
-    def __call__(self, _inputs: Arrays, outputs: Arrays) -> None:
-        """Takes one array with a digest for each name. Collective and blocking."""
-        self.averager.check(self.leaves, self.names, outputs[0].tolist())

@@ -56,6 +56,8 @@ class _Collective:
                 )
             for work in works:
                 work.wait()
+            if self.name == "broadcast":
+                _job.has_broadcast.set()
         except BaseException as error:
             # XLA frees the buffers when this returns.
             if not all(work.done for work in works):

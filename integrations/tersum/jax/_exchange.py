@@ -118,6 +118,10 @@ class Exchange:
         self._copies[index].write(gradient)
         self._submit(index, self._copies[index])
 
+    def copy_of(self, index: int) -> Buffer:
+        """Returns the copy that offer() has made, which holds the average after finish()."""
+        return self._copies[index]
+
     def _submit(self, index: int, values: Buffer) -> None:
         self._sent[index] = values, self._kept.submit({index: values.array}, values.stream)
 

@@ -21,6 +21,7 @@ _world: Communicator | None = None
 _has_left = False
 # What rolls back a step that has begun and not ended. It stays here if the step's program fails.
 open_step: list[Callable[[], None]] = []
+has_broadcast = threading.Event()  # It is set once a broadcast() has run in this process.
 
 
 def drop_open_step() -> None:
@@ -107,8 +108,8 @@ def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
     return [part.tobytes() for part in np.split(joined, np.cumsum(lengths)[:-1])]
 
 
-def agree(group: Communicator, lines: Sequence[str], vote: bool = False) -> bool:
-    """Checks that all ranks pass the same lines, and returns whether all of them `vote` True.
+def agree(group: Communicator, lines: Sequence[str], votes: Sequence[bool] = ()) -> list[bool]:
+    """Checks that all ranks pass the same lines, and returns which of up to 8 `votes` all affirm.
 
     It is collective and blocks. If the lines differ, it raises Mismatch on all ranks, with the
     first line that differs. Every collective of tersum.jax begins with this check, so ranks that
@@ -117,10 +118,13 @@ def agree(group: Communicator, lines: Sequence[str], vote: bool = False) -> bool
     drop_open_step()
     text = "\0".join(lines).encode()
     digest = hashlib.blake2b(text, digest_size=AGREED_BYTES - 1).digest()
-    own = np.frombuffer(digest + bytes([vote]), np.uint8)
+    own = np.frombuffer(
+        digest + bytes([sum(vote << bit for bit, vote in enumerate(votes))]), np.uint8
+    )
     rows = group.all_gather(own, np.empty((group.size, AGREED_BYTES), np.uint8))
     if (rows[:, :-1] == own[:-1]).all():
-        return bool(rows[:, -1].all())
+        common = int(np.bitwise_and.reduce(rows[:, -1]))
+        return [bool(common >> bit & 1) for bit in range(len(votes))]
     texts = [part.decode().split("\0") for part in gather_bytes(group, text)]
     by_line = itertools.zip_longest(*texts, fillvalue="nothing more")
     row = next(row for row in by_line if len(set(row)) > 1)

@@ -10,15 +10,18 @@ import numpy as np
 
 from .._exchange.checkpoint import about
 from .._library import InvalidArgument
-from .._xla.digests import pass_digests_if
+from .._xla.digests import call_if, digests_if
 from .._xla.private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from .._xla.steps import StepCall
 from . import _job
-from ._averager import FIRST_STAMP, Averager, Check, Saved, Step
+from ._averager import FIRST_STAMP, Averager, Saved
+from ._steps import Check, Handle, IsCheckDue, Step
 from ._trees import Flat
 
 if TYPE_CHECKING:
     import optax  # type: ignore[import-untyped]
+
+_NAME = "average_gradients"
 
 
 class AverageState(NamedTuple):
@@ -40,7 +43,7 @@ class _Update:
 
     def __init__(self, averager: Averager) -> None:
         """Keeps `averager`, which does the averaging and holds the residuals between steps."""
-        self.averager = averager
+        self.handle = Handle(averager)
 
     def __deepcopy__(self, _memo: Any) -> _Update:
         """Returns itself, as deepcopy does for the update function of other transformations."""
@@ -49,8 +52,9 @@ class _Update:
     def __call__(self, updates: Any, state: Any, params: Any = None) -> tuple[Any, AverageState]:
         """Returns `updates` averaged over all ranks, and the new state. All ranks must call it.
 
-        The second step fails if `params` differ between the ranks. Raises InvalidArgument for a
-        leaf of integers or booleans, and warns if it runs inside optax.apply_if_finite().
+        The second update fails if `params` differ between the ranks, or if they are missing and
+        broadcast() has never run. Raises InvalidArgument for a leaf of integers or booleans, and
+        warns if it runs inside optax.apply_if_finite().
         """
         flat = Flat(updates)
         for leaf in flat.leaves:
@@ -68,16 +72,17 @@ class _Update:
             )
         _job.world()  # so that a bad setting raises here, and not as an error of XLA
         leaves, replicas = tuple(flat.leaves), flat.counterparts_in(params)
-        call = StepCall("average_gradients", Step(self.averager, leaves))
         stamp = jax.numpy.asarray(state.stamp, np.uint32)
-        has_params = np.bool_(bool(replicas))
-        first = [stamp, np.int32(0) if skipped is None else skipped, has_params]
-        (stamp, must_check), results = call(first, [stamp, has_params], flat.arrays)
-        if replicas:
-            check = HostCall("average_gradients", Check(self.averager, leaves, tuple(replicas)))
-            zero = pass_digests_if(must_check, list(replicas.values()), check)
-            if zero is not None:  # XLA copies all weights unless their updates wait for the check.
-                results = [jax.numpy.where(zero == 0, result, 0) for result in results]
+        first = [stamp, np.int32(0) if skipped is None else skipped]
+        if replicas:  # XLA would copy all weights unless the step came after their digests.
+            (is_due,) = HostCall(_NAME, IsCheckDue(self.handle, leaves))([stamp])
+            digests = digests_if(is_due != 0, list(replicas.values()))
+            first.append(digests)
+        call = StepCall(_NAME, Step(self.handle, leaves, bool(replicas)))
+        (stamp, must_check), results = call(first, [stamp, np.False_], flat.arrays)
+        if replicas:  # It comes last, since other devices would wait for the results if it failed.
+            check = HostCall(_NAME, Check(self.handle, leaves, tuple(replicas)))
+            call_if(must_check, lambda: check([digests])[0])
         return flat.tree_of(results), AverageState(stamp)
 
 
@@ -92,7 +97,8 @@ def average_gradients(
     Put it first in the chain, or after clipping if the compressor has error feedback. Under `jit`,
     each gradient leaves as soon as it exists. Create one for each optimizer state, outside `jit`,
     because it owns the residuals of error feedback. With those, an average also holds what earlier
-    steps have kept back, and clipping it would discard a part of that.
+    steps have kept back, and clipping it would discard a part of that. Remove a loss scale from the
+    gradients before they get here, as flax's DynamicScale does.
 
     Leaves may be floats of 16 to 64 bits, complex numbers or None. Low-rank compressors see a leaf
     with more than two axes as the matrix that is closest to a square.
@@ -139,8 +145,8 @@ def average_gradients(
     return optax.GradientTransformation(_init, _Update(Averager(compressor, rules or {}, momentum)))
 
 
-def _averager(average: optax.GradientTransformation) -> Averager:
-    """Returns the object that holds the residuals and counters of an average_gradients().
+def _handle(average: optax.GradientTransformation) -> Handle:
+    """Returns the object that leads to the residuals and counters of an average_gradients().
 
     It first waits for the calls that this thread has dispatched. Raises InvalidArgument if
     `average` is any other transformation, even a chain around that one.
@@ -149,7 +155,7 @@ def _averager(average: optax.GradientTransformation) -> Averager:
     if not isinstance(update, _Update):
         raise InvalidArgument("pass the result of average_gradients(), not a chain around it")
     wait_for_calls()
-    return update.averager
+    return update.handle
 
 
 def statistics(average: optax.GradientTransformation) -> dict[str, int]:
@@ -163,7 +169,7 @@ def statistics(average: optax.GradientTransformation) -> dict[str, int]:
         counters = tersum.jax.statistics(average)
         print(counters["dense_bytes"] / counters["sent_bytes"])
     """
-    return _averager(average).statistics()
+    return _handle(average).averager.statistics()
 
 
 def _parts(saved: bytes) -> dict[str, Any]:
@@ -188,12 +194,12 @@ def state_dict(
 
         residuals = tersum.jax.state_dict(average, opt_state, all_ranks=True)
     """
-    averager, world = _averager(average), _job.world()
+    handle, world = _handle(average), _job.world()
     nodes = jax.tree.leaves(opt_state, is_leaf=lambda node: isinstance(node, AverageState))
     stamps = [int(node.stamp) for node in nodes if isinstance(node, AverageState)]
     if not stamps:
         raise InvalidArgument("opt_state has no AverageState: pass the state of the optimizer")
-    exchanges, velocities = averager.save(stamps)
+    exchanges, velocities = handle.owner_of(stamps).save(stamps)
     state: dict[str, Any] = {}
     if velocities:
         state["velocities"] = velocities
@@ -246,7 +252,9 @@ def load_state_dict(
     average: optax.GradientTransformation,
     state: Mapping[str, Any] | Sequence[Mapping[str, Any]] | None,
 ) -> None:
-    """Restores the residuals that state_dict() returned. Call it on all ranks.
+    """Restores the residuals that state_dict() returned. It does not communicate.
+
+    Call it on all ranks. If `state` has the residuals of all ranks, a call on one rank is enough.
 
     average: the result of average_gradients().
     state: this rank's own state, one saved with all_ranks=True, or a list of every rank's state.
@@ -259,7 +267,7 @@ def load_state_dict(
 
         tersum.jax.load_state_dict(average, residuals)
     """
-    averager = _averager(average)
+    averager = _handle(average).averager
     if state is None:
         averager.load(Saved([], {}))
         return
@@ -269,4 +277,5 @@ def load_state_dict(
     exchanges = [saved for one in states for saved in _exchanges_in(one) if saved]
     _require_own_or_all(exchanges)
     velocities = states[0].get("velocities", {})
-    averager.load(Saved(exchanges, {k: np.array(v, np.float32) for k, v in velocities.items()}))
+    copies = {name: np.array(one, np.float32, order="C") for name, one in velocities.items()}
+    averager.load(Saved(exchanges, copies))

@@ -24,7 +24,8 @@ from tersum._paths import program
 from tersum._xla.private import HANDLERS
 
 ROOT = Path(__file__).parents[3]
-job = functools.partial(run_ranks, backend=None)
+WAIVER = {"TERSUM_CHECK_REPLICAS": "0"}  # Most of these programs have no parameters.
+job = functools.partial(run_ranks, backend=None, environment=WAIVER)
 
 
 def noise(seed, shape=(64, 64)):
@@ -189,6 +190,7 @@ def count_bytes(me):
 @pytest.mark.soak
 def test_two_hosts_send_a_sixth_as_the_variables_say():
     variables = {
+        **WAIVER,
         "TERSUM_COMPRESSOR": "preset:small",
         "TERSUM_COMPRESSOR_RULES": "layers.0.ex*=none",
     }
@@ -240,7 +242,9 @@ def resumed_run(me, saved):
         tj.load_state_dict(average, saved[1 - me.rank][1])
     own["exchange"][f"rank {me.rank} of 2"][""][-1] ^= me.rank
     tj.load_state_dict(average, own)
-    with pytest.raises(jax.errors.JaxRuntimeError, match="rank 1 cannot load"):
+    with pytest.raises(
+        jax.errors.JaxRuntimeError, match="damaged" if me.rank else "rank 1 cannot read"
+    ):
         train(state, [5])
 
 

@@ -192,11 +192,11 @@ def checks(me):
 
 def test_the_last_layer_leaves_before_the_first_has_its_gradient():
     # One job has all checks, since JAX starts slowly.
-    run_ranks(checks, backend=None, environment=PARTS)
+    run_ranks(checks, backend=None, environment={**PARTS, "TERSUM_CHECK_REPLICAS": "0"})
 
 
 @pytest.mark.parametrize(
-    ("change", "calls"), [(optax.clip(1.0), len(NAMES) + 1), (optax.clip_by_global_norm(1.0), 1)]
+    ("change", "calls"), [(optax.clip(1.0), 2 * len(NAMES)), (optax.clip_by_global_norm(1.0), 1)]
 )
 def test_gradients_that_exist_together_are_averaged_in_place_by_one_call(change, calls):
     optimizer = optax.chain(change, tj.average_gradients())
@@ -213,3 +213,19 @@ def test_the_check_of_replicas_makes_xla_copy_no_weight():
 
     text = jax.jit(step, donate_argnums=0).lower(WEIGHTS, noise(0, (8, WIDTH))).compile().as_text()
     assert not re.search(rf"f32\[{WIDTH},{WIDTH}\]\S* copy\(%?weights", text)
+
+
+def test_xla_need_not_hold_the_gradients_that_have_left():
+    """It would map their memory anew in each step."""
+    optimizer, weights = optax.chain(tj.average_gradients(), optax.sgd(0.1)), [noise(0)] * 12
+
+    def loss(weights, x):
+        return functools.reduce(jnp.matmul, weights, x).sum()
+
+    def step(weights, state, x):
+        updates, state = optimizer.update(jax.grad(loss)(weights, x), state, weights)
+        return optax.apply_updates(weights, updates), state
+
+    arguments = weights, optimizer.init(weights), noise(0, (2, WIDTH))
+    memory = jax.jit(step, donate_argnums=0).lower(*arguments).compile().memory_analysis()
+    assert memory.temp_size_in_bytes < 6 * weights[0].nbytes

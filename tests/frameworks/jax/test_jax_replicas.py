@@ -1,6 +1,8 @@
-"""The errors for a forgotten broadcast, and for a resume without residuals."""
+"""A forgotten broadcast is an error, and the residuals stay with their optimizer state."""
 
+import functools
 import os
+from unittest import mock
 
 import jax
 import numpy as np
@@ -34,6 +36,20 @@ def fails(words, step, *arguments):
     tj.barrier()
 
 
+def check_updates_without_parameters(rank):
+    """It runs before any broadcast."""
+    average = tj.average_gradients()
+    step = stepper(average)
+    state = step(None, average.init(None))
+    fails("gets no parameters.*broadcast.*TERSUM_CHECK_REPLICAS=0", step, None, state)
+    with mock.patch.dict(os.environ, TERSUM_CHECK_REPLICAS=str(rank)):
+        step(None, step(None, state))
+    state = step(None, average.init(None))
+    fails("gets no parameters", step, None, state)
+    tj.broadcast(1).block_until_ready()
+    step(None, step(None, state))
+
+
 def check_forgotten_broadcast(rank):
     params = begin(rank)
     sharding = NamedSharding(Mesh(jax.devices(), ["x"]), PartitionSpec("x"))
@@ -62,21 +78,78 @@ def check_resume():
         average = tj.average_gradients(spec)
         return average, stepper(average)
 
-    average, step = trainer("topk:ratio=0.1+ef")
-    state = step(None, average.init(None))
+    state = tj.AverageState(np.uint32(7))  # as from an earlier job
     trainer("preset:lean")[1](None, state)
     average, step = trainer("topk:ratio=0.1+ef")
     for _ in range(2):
-        fails(r"without its residuals.*load_state_dict\(average, None\)", step, None, state)
+        fails(r"without its residuals.*load_state_dict\(average, None\).*inject", step, None, state)
     tj.load_state_dict(average, None)
     step(None, step(None, state))
 
 
+def noise(rank, step):
+    return np.random.default_rng([rank, step]).standard_normal((64, 64), np.float32)
+
+
+def run_steps(update, state, rank, steps):
+    results = []
+    for step in steps:
+        result, state = update(noise(rank, step), state, step)
+        results.append(np.asarray(result))
+    return np.stack(results), state
+
+
+def check_averages_that_are_made_anew(rank):
+    """optax.inject_hyperparams() builds the chain again in each trace, and eagerly in each step."""
+    for spec in "topk:ratio=0.1+ef", "preset:lean":
+
+        def chain(learning_rate, spec=spec):
+            return optax.chain(tj.average_gradients(spec), optax.sgd(learning_rate))
+
+        def results(optimizer, compiles):
+            # The last argument stands for a batch, whose length changes.
+            step = compiles(lambda gradient, state, _: optimizer.update(gradient, state))
+            state, found = optimizer.init(noise(0, 0)), []
+            for number in range(4):
+                result, state = step(noise(rank, number), state, np.zeros(1 + (number == 2)))
+                found.append(np.asarray(result))
+            return found
+
+        right, injected = results(chain(0.5), jax.jit), optax.inject_hyperparams(chain)(0.5)
+        for compiles in jax.jit, lambda function: function:
+            np.testing.assert_array_equal(results(injected, compiles), right)
+
+
+def check_loading_on_one_rank(rank):
+    def trainer():
+        average = tj.average_gradients("topk:ratio=0.1+ef+momentum=0.5", momentum=0.5)
+        update = jax.jit(lambda gradient, state, _: average.update(gradient, state))
+        return average, functools.partial(run_steps, update, rank=rank)
+
+    average, train = trainer()
+    _, state = train(average.init(None), steps=range(2))
+    own, of_all = (tj.state_dict(average, state, all_ranks) for all_ranks in (False, True))
+    right, _ = train(state, steps=range(2, 5))
+    for loader, (its, train_on) in enumerate([(average, train), trainer()]):
+        if rank == loader:
+            tj.load_state_dict(its, of_all)
+        np.testing.assert_array_equal(train_on(state, steps=range(2, 5))[0], right)
+    if rank == 0:
+        tj.load_state_dict(average, own)
+    fails("rank 1 has not called load_state_dict", lambda: train(state, steps=[2]))
+    if rank == 1:
+        tj.load_state_dict(average, own)
+    np.testing.assert_array_equal(train(state, steps=range(2, 5))[0], right)
+
+
 def checks(me):
     jax.config.update("jax_num_cpu_devices", 2)
+    check_updates_without_parameters(me.rank)
     check_forgotten_broadcast(me.rank)
     check_micro_batches_and_waiver(me.rank)
     check_resume()
+    check_averages_that_are_made_anew(me.rank)
+    check_loading_on_one_rank(me.rank)
 
 
 def test_different_replicas_and_missing_residuals_are_errors_unless_waived():
