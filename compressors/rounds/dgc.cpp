@@ -41,7 +41,8 @@ class Dgc final : public EntriesMethod {
                        .wire_id = wire_id::kDgc,
                        .bias = Bias::Contractive,
                        .sparse = true,
-                       .keeps_gradients = true},
+                       .keeps_gradients = true,
+                       .defines_update = true},
                       "dgc:" + options.text()),
         options_(options) {}
 

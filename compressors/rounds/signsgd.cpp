@@ -97,7 +97,9 @@ class SignSgd final : public RoundsMethod {
                       .wire_id = wire_id::kSignSgd,
                       .bias = Bias::Neither,
                       .feeds_back = false,
-                      .keeps_gradients = momentum > 0},
+                      .keeps_gradients = momentum > 0,
+                      .counts_ranks = true,
+                      .defines_update = true},
                      "signsgd:momentum=" + number_text(momentum)),
         momentum_(static_cast<float>(momentum)) {}
 

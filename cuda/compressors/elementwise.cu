@@ -102,16 +102,6 @@ struct Multiply {
   }
 };
 
-struct CopyHalfIf {
-  const std::uint32_t* condition;
-  std::uint16_t* to;
-  const std::uint16_t* from;
-
-  __device__ void operator()(std::size_t i) const {
-    if (*condition != 0) to[i] = from[i];
-  }
-};
-
 /// Calls `function` with `values` as a pointer to the elements of a floating dtype.
 template <class Function>
 void with_elements(void* values, DType dtype, Function function) {
@@ -170,13 +160,6 @@ void multiply(StreamView stream, void* values, std::size_t count, DType dtype, d
   with_elements(values, dtype, [&]<class T>(T* typed) {
     for_each_index(stream, count, Multiply<T>{typed, static_cast<Wide<T>>(factor)});
   });
-}
-
-void copy_halves_if(StreamView stream, const std::uint32_t* condition, void* to, const void* from,
-                    std::size_t count) {
-  for_each_index(stream, count,
-                 CopyHalfIf{condition, static_cast<std::uint16_t*>(to),
-                            static_cast<const std::uint16_t*>(from)});
 }
 
 void load_elementwise() {

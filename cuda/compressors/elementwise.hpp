@@ -42,10 +42,6 @@ void subtract_momentum(StreamView stream, void* values, std::size_t count, DType
 /// values[i] *= factor for [count] of a floating dtype.
 void multiply(StreamView stream, void* values, std::size_t count, DType dtype, double factor);
 
-/// Copies [count] words of 16 bits, unless *condition is 0 on the device.
-void copy_halves_if(StreamView stream, const std::uint32_t* condition, void* to, const void* from,
-                    std::size_t count);
-
 /// Loads the kernels of these functions, which may wait for all that runs on the device.
 void load_elementwise();
 

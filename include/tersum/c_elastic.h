@@ -104,7 +104,14 @@ TERSUM_API int tersum_sync_create_elastic(tersum_elastic_t* job,
 /** The step that was finished last, as a sync round does it. All zeros if another one has begun. */
 TERSUM_API int tersum_elastic_finished_step(tersum_elastic_t* job, tersum_elastic_step_t* step);
 
-/** Multiplies the residuals of an exchange before its next step. */
+/** As tersum_exchange_get_velocity() and tersum_exchange_set_velocity(). Velocities are equal on all
+ * ranks, so they belong into the state for newcomers. The callbacks may call these. */
+TERSUM_API int tersum_elastic_get_velocity(const tersum_elastic_t* job, size_t exchange,
+                                           size_t index, void* values);
+TERSUM_API int tersum_elastic_set_velocity(tersum_elastic_t* job, size_t exchange, size_t index,
+                                           const void* values);
+
+/** Multiplies the residuals and velocities of an exchange before its next step. */
 TERSUM_API int tersum_elastic_scale_residuals(tersum_elastic_t* job, size_t exchange,
                                               double factor);
 

@@ -25,6 +25,9 @@ typedef struct tersum_gradient {
   int owner; /**< 0: all ranks get the result; r + 1: only rank r, as in a reduce-scatter */
   const size_t* shape; /**< the tensor's sizes, for compressors that look at them (powersgd) */
   size_t dimensions;   /**< how many these are; 0: a vector */
+  /** 1: if its compressor returns the velocity v' = m v + g, the result is v' - m v, from which SGD
+   * with the same momentum computes v' again. */
+  int undoes_momentum;
 } tersum_gradient_t;
 
 /** Settings of one exchange. Start from TERSUM_EXCHANGE_OPTIONS_INIT. 0 and NULL mean: as the
@@ -47,8 +50,8 @@ typedef struct tersum_exchange_options {
    * the forward pass to the first. Copied. */
   const size_t* buckets;
   size_t bucket_count;
-  /** 1: in host memory, too, the ranks of a host add their gradients up before a compressor with
-   * residuals gets them. Loading is then collective, and tersum_exchange_take_over() is refused. */
+  /** 1: the ranks of a host add their gradients up also before a compressor with state or with rounds
+   * gets them, unless it counts ranks. Loading and tersum_exchange_take_over() are then collective. */
   uint64_t residuals_by_host;
   /** 1: the other hosts add up a gradient that has an owner, and encode the sum again. The owner
    * then receives one payload, not one from each host, and its result has more noise. It takes
@@ -150,12 +153,12 @@ TERSUM_API int tersum_exchange_load_all(tersum_exchange_t* exchange, const void*
                                         const size_t* bytes, size_t count);
 
 /** For jobs that ranks leave and join: what this process has saved, in a job of whatever size, as
- * whatever rank. Call it before the first step. What the ranks owed that have left is lost. */
+ * whatever rank. Call it before the first step. What the ranks owed that have left is lost. With
+ * residuals_by_host all ranks call it, and a newcomer gives 0 bytes. */
 TERSUM_API int tersum_exchange_take_over(tersum_exchange_t* exchange, const void* data,
                                          size_t bytes);
 
-/** Multiplies all that error feedback owes: with the new scale of the gradients over the old one,
- * when that changes. Between steps, on all ranks. */
+/** Multiplies all that error feedback owes, and the velocities. Between steps, on all ranks. */
 TERSUM_API int tersum_exchange_scale_residuals(tersum_exchange_t* exchange, double factor);
 
 /** *has_state is 0 if no compressor remembers anything. A checkpoint then needs no

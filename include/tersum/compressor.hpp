@@ -74,6 +74,10 @@ struct CompressorTraits {
   bool sends_changes = false;
   /// In so many first steps gradients are summed as they are, and the method has nothing to do.
   std::uint64_t dense_steps = 0;
+  /// The result depends on which rank has which gradient, as a vote does. So hosts never add up first.
+  bool counts_ranks = false;
+  /// The result is a step of an optimizer of its own, so no other method can stand in for it.
+  bool defines_update = false;
 };
 
 /// Which elements are compressed, when and by whom. Random draws depend on this alone: so runs

@@ -110,6 +110,10 @@ class ElasticJob {
   /// As GradientExchange::momentum(). If it is not 0, the gradient's result is the velocity of all
   /// members, so it also divides by those that skip the step or are late.
   double momentum(std::size_t exchange, std::size_t index) const;
+  /// As GradientExchange has them, for gradients with Gradient::undoes_momentum. Velocities are equal
+  /// on all ranks, so they belong into the state for newcomers. The callbacks may call these.
+  void get_velocity(std::size_t exchange, std::size_t index, void* values) const;
+  void set_velocity(std::size_t exchange, std::size_t index, const void* values);
 
   /// Call it between steps, when the program's state is whole. Newcomers are let in here; else it
   /// does not communicate. All ranks get the same members, among which to divide the step's work.

@@ -2,11 +2,11 @@
 // soon as the backward pass has it, and wait for each just before the next forward pass needs it.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <optional>
-#include <ranges>
 #include <span>
 #include <string>
 #include <string_view>
@@ -15,107 +15,12 @@
 #include "tersum/communicator.hpp"
 #include "tersum/exchange/checkpoint.hpp"
 #include "tersum/exchange/gradient.hpp"
+#include "tersum/exchange/options.hpp"
 
 namespace tersum {
 
-/// A view of elements that knows their type and number. Any span, vector or array of a type of
-/// kDTypeOf converts to it.
-struct Elements {
-  static constexpr std::size_t kUnknown = ~std::size_t{0};
-
-  void* data;
-  /// kUnknown if only a pointer was given.
-  std::size_t count;
-  DType dtype;
-
-  template <class T>
-  explicit Elements(T* first, std::size_t number = kUnknown) noexcept
-      : data(first), count(number), dtype(kDTypeOf<T>) {
-    static_assert(kDTypeOf<T> != DType{0xff}, "these are no elements of tensors: see kDTypeOf");
-  }
-  /// A temporary that owns its elements does not convert: they are used after the call.
-  template <class Range>
-  requires std::ranges::borrowed_range<Range> && requires(Range& range) { std::span(range); }
-  Elements(Range&& range) noexcept  // NOLINT: meant to convert
-      : Elements(std::span(range).data(), std::span(range).size()) {}
-};
-
-/// One gradient of a bucket that is handed over.
-struct Submission {
-  /// Index in the constructor's list.
-  std::size_t gradient = 0;
-  /// Its elements, as they were registered.
-  void* data = nullptr;
-};
-
-/// Settings of one exchange. What is not set comes from the communicator's Config.
-struct ExchangeOptions {
-  std::optional<std::string> compressor;
-  std::optional<std::string> compressor_rules;
-  std::optional<std::size_t> compress_min_bytes;
-  std::optional<std::size_t> bucket_bytes;
-  std::optional<std::size_t> slice_bytes;
-  std::optional<std::size_t> credit_bytes;
-  std::optional<std::string> policy;
-  std::optional<std::uint64_t> seed;
-  std::optional<std::string> plan;
-  /// In place of bucket_bytes: how many gradients each bucket has, from the last in the forward pass to
-  /// the first. A bucket's gradients are of one type and compressor. tersum-plan --json knows good ones.
-  std::vector<std::size_t> buckets = {};
-  /// Average or Sum.
-  ReduceOp op = ReduceOp::Average;
-  /// Accepts gradients of integer dtypes, which are refused otherwise.
-  bool allow_integers = false;
-  /// Results are written where the gradients are, without a copy of their own. A gradient whose
-  /// exchange fails then holds anything.
-  bool in_place = false;
-  /// The optimizer's momentum m, of v = m v + g. Compressors with error feedback take it over: see
-  /// GradientExchange::momentum().
-  double momentum = 0;
-  /// False if its rounds are no training steps: tersum-status and the metrics then do not count them.
-  bool counts_steps = true;
-  /// With sparse compressors that send their own choice of elements, as topk and chunkedtopk do: an
-  /// element is averaged over the ranks that have sent it, not over all. Needs Average.
-  bool over_senders = false;
-  /// The ranks of a host add their gradients up before they compress them, so a link carries one
-  /// copy. With this they also do so in host memory where the compressor keeps residuals. These are
-  /// then the host's: load() is collective, and take_over() is refused.
-  bool residuals_by_host = false;
-  /// From three hosts on, with quantisers that keep no state: the other hosts add a gradient up for
-  /// its owner, and encode the sum again. The owner receives one payload, which has more noise.
-  bool relay_sums = false;
-  /// On a single host, the GPUs add up uncompressed gradients with owners. That takes GPU memory.
-  bool sums_on_gpus = false;
-};
-
-/// Counters since the exchange was made.
-struct ExchangeStatistics {
-  std::uint64_t steps = 0;
-  /// Bytes that this rank has sent.
-  std::uint64_t sent_bytes = 0;
-  /// Bytes that a dense fp32 all-reduce would have sent: 2 (n-1)/n times 4 bytes an element.
-  std::uint64_t dense_bytes = 0;
-  std::uint64_t slices = 0;
-  /// Slices that started beyond the credit, because another rank had started them.
-  std::uint64_t overdrawn_slices = 0;
-  /// The part of sent_bytes that has gone to other hosts.
-  std::uint64_t link_sent_bytes = 0;
-};
-
-/// One slice of the plan: what travels together.
-struct SliceReport {
-  /// Names of its gradients, comma-separated.
-  std::string keys;
-  int bucket = 0;
-  /// The smallest position of its gradients. 0 is the most urgent.
-  int priority = 0;
-  /// Size before compression.
-  std::size_t bytes = 0;
-  /// Spec with all parameters. "none" also where a low-rank method has no matrix to compress.
-  std::string compressor;
-};
-
 class CurrentExchange;
+class KeptExchange;
 
 /// Exchanges the gradients of one model, step by step. A handle that is cheap to copy.
 ///
@@ -135,6 +40,8 @@ class GradientExchange {
   /// room.
   GradientExchange(Communicator communicator, std::vector<Gradient> gradients,
                    const ExchangeOptions& options = {});
+  /// An exchange without a plan, which replan() gives it. Steps are Error InvalidState until then.
+  GradientExchange();
 
   /// Hands gradient `key` over. When the Work is done, `data` holds the average (or sum) over all
   /// ranks; if it fails, `data` is unchanged. Leave the memory alone until then. Never blocks, but for
@@ -162,6 +69,9 @@ class GradientExchange {
   /// that were not used. All ranks must skip the same ones, or the step ends with Error Mismatch.
   /// A residual waits for its parameter's next gradient. Never blocks.
   void skip_rest();
+  /// While this is on, the gradients in flight neither time out nor warn of a stall. It is for those
+  /// that are sent on a guess, which other ranks may not share. Turn it off before you wait for them.
+  void hold_deadlines(bool is_held);
 
   /// From now on, submitted gradients are encoded at once, and their payloads wait in host memory
   /// for the link. The caller bounds that memory. Results are bitwise identical. Call it between
@@ -194,10 +104,58 @@ class GradientExchange {
   /// Discards the step: ends pending gradients, then restores the residuals from before. All ranks
   /// must discard the same step.
   void rollback();
+  /// As commit(), but these gradients keep their state from before the step, on all ranks.
+  void commit_without(std::span<const std::size_t> gradients);
+
+  /// Says that the program has used the results of all steps so far. If it throws later ones away,
+  /// rollback() undoes one open step, and load_copy() any number.
+  void mark();
+  /// While this is on, a commit that would overwrite the marked state copies it to host memory first.
+  void keep_copy(bool is_on);
+  /// Returns to that copy, on all ranks, and may block as load() does. Error InvalidState without one.
+  void load_copy();
+  /// Never blocks.
+  ExchangeProgress progress() const;
+
+  /// Says by which factor the loss of the next steps is multiplied. Call it on all ranks, before a
+  /// step's first submit(). If the factor has changed, it commits, and rescales all state. A factor
+  /// that is not positive and finite is ignored.
+  void set_loss_scale(double scale);
+  /// The scale that the state has, which a checkpoint needs too. Nothing until the first
+  /// set_loss_scale(), and after load(): report the stored scale then.
+  std::optional<double> loss_scale() const;
+
+  /// Whether a compressor keeps values from step to step, so that each result must be applied once.
+  bool remembers() const;
+  /// False if a compressor's state defines the update, as that of dgc, of demo, or a momentum that the
+  /// optimizer leaves to the compressor.
+  bool can_drop_state() const;
+  /// For loops that do not apply each result exactly once, where error feedback is wrong. It commits,
+  /// and from then on gradients that had state travel in 8 bits, or uncompressed if their spec was
+  /// finer. Collective, blocks. Error InvalidState unless can_drop_state().
+  void drop_state();
+  /// After that: returns what to add to the gradient in the next applied update, or nothing. Ask again
+  /// for the update after it, or a momentum would amplify the first addend. It is in fp32, has the
+  /// loss scale of drop_state(), and exists on the ranks that get the gradient's result.
+  std::vector<float> take_owed(std::size_t index);
 
   /// The compressors' states and the step number of this rank, for a checkpoint. Call it between
   /// steps.
   std::vector<std::byte> save() const;
+  /// As save() before the current step. It waits for that step, and leaves it open.
+  std::vector<std::byte> save_committed() const;
+  /// Copies the last committed velocity of a gradient whose momentum is undone to `values` in host
+  /// memory, in the gradient's dtype. It is equal on all ranks, and no part of save().
+  void get_velocity(std::size_t index, void* values) const;
+  /// Overwrites it by such `values`, or by zeros for null. Call it after load(), which sets it to zero.
+  void set_velocity(std::size_t index, const void* values);
+  /// Lets rank 0 call fetch() for this plan. Blocks until all ranks have called it.
+  void offer_state();
+  /// Returns what this rank should write to a checkpoint: its own committed state, and on rank 0 also
+  /// those of the others, which make no call for that. exchange/c_fetch.h has the details.
+  SavedStates fetch(const FetchOptions& options = {}) const;
+  /// Does what finish_fetching() does, for this exchange alone.
+  void withdraw_state(std::chrono::milliseconds linger);
   /// Restores what save() gave on the same rank. Call it between steps. Error InvalidArgument if the
   /// bytes do not fit.
   ///
@@ -212,21 +170,44 @@ class GradientExchange {
   /// Nothing of what is owed is lost: each rank takes on the average.
   void load(std::span<const std::span<const std::byte>> all);
   /// For jobs that ranks leave and join: what this process has saved, in a job of whatever size, as
-  /// whatever rank. Call it before the first step. What the ranks owed that have left is lost.
+  /// whatever rank. Call it before the first step. What the ranks owed that have left is lost. With
+  /// ExchangeOptions::residuals_by_host all ranks call it, and a newcomer gives no bytes.
   void take_over(std::span<const std::byte> bytes);
   /// This rank's residuals become these, and those of other gradients zero. Compressors without
   /// error feedback take none. Otherwise as load(); the step's number stays.
   void set_residuals(std::span<const Residual> residuals);
   /// Drops all that compressors remember, and counts the steps from 0. Between steps, on all ranks.
   void reset();
-  /// Multiplies all that is owed. Call it between steps, on all ranks, when the gradients' scale
-  /// changes: with the new scale over the old one. Error InvalidArgument unless it is positive.
+  /// Multiplies all that is owed, and the velocities. Call it between steps, on all ranks. Error
+  /// InvalidArgument unless `factor` is positive.
   void scale_residuals(double factor);
   /// False if no compressor remembers anything. A checkpoint then needs no save(): with set_step() the
   /// run goes on with the same bits.
   bool has_state() const;
   /// Sets the next step's number, for random draws and warm-ups. Between steps, alike on all ranks.
   void set_step(std::uint64_t step);
+
+  // What outlives a plan. Meanwhile no other thread may use the exchange, except for statistics().
+
+  /// release(), then a new plan as the constructor makes it, and restore() unless `restores` is false.
+  /// Counters, the loss scale and drop_state() carry over too.
+  void replan(Communicator communicator, std::vector<Gradient> gradients,
+              const ExchangeOptions& options = {}, bool restores = true);
+  /// Commits, keeps the state in host memory until the next submit(), and frees the plan. If the state
+  /// is offered, it first waits for rank 0 as withdraw_state() does.
+  void release(std::chrono::milliseconds linger = std::chrono::minutes(1));
+  /// Frees the plan with its state, and returns when nothing uses the gradients in flight any more.
+  void close();
+  /// Keeps copies of results of save(), in place of what release() has kept: this rank's alone, or
+  /// those of all ranks.
+  void keep(std::span<const std::span<const std::byte>> saved);
+  /// What release() or keep() has kept.
+  const std::vector<std::vector<std::byte>>& kept() const noexcept;
+  /// Gives the plan what is kept, by load() or with `takes_over` by take_over(). Any rescaling since
+  /// then is applied again.
+  void restore(bool takes_over = false);
+  /// Drops what is kept. The next plan starts without state, unless this one is used again.
+  void forget();
 
   /// Spec of the compressor that a gradient has got, with all parameters.
   std::string compressor(std::size_t index) const;
@@ -239,10 +220,10 @@ class GradientExchange {
   std::uint64_t plan_hash() const;
   ExchangeStatistics statistics() const;
   /// For the library's own use.
-  const std::shared_ptr<CurrentExchange>& state() const noexcept { return exchange_; }
+  const std::shared_ptr<CurrentExchange>& state() const;
 
  private:
-  std::shared_ptr<CurrentExchange> exchange_;
+  std::shared_ptr<KeptExchange> exchange_;
 };
 
 }  // namespace tersum

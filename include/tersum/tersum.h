@@ -28,5 +28,5 @@
 #include "tersum/exchange/c_fetch.h"
 #include "tersum/exchange/c_memory.h"
 #include "tersum/exchange/c_sizes.h"
-#include "tersum/exchange/c_velocities.h"
+#include "tersum/exchange/c_state.h"
 #include "tersum/exchange/c_waiting.h"

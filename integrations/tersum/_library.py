@@ -68,7 +68,7 @@ class Gradient(ctypes.Structure):
 
     _fields_ = [("key", c_char_p), ("count", c_size_t), ("dtype", c_int), ("position", c_int),
                 ("compressor", c_char_p), ("on_device", c_int), ("owner", c_int), ("shape", POINTER(c_size_t)),
-                ("dimensions", c_size_t)]
+                ("dimensions", c_size_t), ("undoes_momentum", c_int)]
 
 
 class ExchangeOptions(ctypes.Structure):
@@ -87,6 +87,13 @@ class ExchangeStatistics(ctypes.Structure):
 
     _fields_ = [("size", c_size_t), ("steps", c_uint64), ("sent_bytes", c_uint64), ("dense_bytes", c_uint64),
                 ("slices", c_uint64), ("overdrawn_slices", c_uint64), ("link_sent_bytes", c_uint64)]
+
+
+class ExchangeProgress(ctypes.Structure):
+    """tersum_exchange_progress_t"""
+
+    _fields_ = [("size", c_size_t), ("unapplied", c_uint64), ("loss_scale", c_double), ("is_open", c_int),
+                ("has_copy", c_int), ("was_used", c_int)]
 
 
 class WaitingGradient(ctypes.Structure):
@@ -253,17 +260,25 @@ _FUNCTIONS = """
     exchange_save_committed pointer pointer size pointer
     exchange_offer_state   pointer
     exchange_fetch         pointer int real pointer pointer
-    exchange_withdraw_state pointer int64
-    velocities_create      pointer pointer size pointer
-    velocities_subtract    pointer size pointer pointer
-    velocities_commit      pointer
-    velocities_rollback    pointer
-    velocities_mark        pointer pointer size
-    velocities_return      pointer pointer size
-    velocities_scale       pointer real
-    velocities_get         pointer size int pointer
-    velocities_set         pointer size pointer
-    velocities_destroy     pointer
+    exchange_set_loss_scale pointer real
+    exchange_get_velocity  pointer size pointer
+    exchange_set_velocity  pointer size pointer
+    exchange_get_progress  pointer pointer
+    exchange_mark          pointer
+    exchange_keep_copy     pointer int
+    exchange_load_copy     pointer
+    exchange_hold_deadlines pointer int
+    exchange_describe_state pointer pointer pointer
+    exchange_drop_state    pointer
+    exchange_take_owed     pointer size pointer pointer
+    exchange_create_empty  pointer
+    exchange_replan        pointer pointer pointer size pointer
+    exchange_release       pointer int64
+    exchange_close         pointer
+    exchange_keep          pointer pointer pointer size
+    exchange_get_kept      pointer pointer
+    exchange_restore       pointer int
+    exchange_forget        pointer
     memory_create          size int pointer pointer
     memory_copy            pointer pointer size pointer int
     memory_destroy         pointer
@@ -351,6 +366,8 @@ _FUNCTIONS = """
     elastic_finish_step    pointer pointer
     elastic_finished_step  pointer pointer
     sync_create_elastic    pointer pointer size text pointer
+    elastic_get_velocity   pointer size size pointer
+    elastic_set_velocity   pointer size size pointer
     elastic_scale_residuals pointer size real
     elastic_has_state      pointer pointer
     elastic_save           pointer pointer pointer

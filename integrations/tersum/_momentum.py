@@ -19,8 +19,13 @@ def momentum_of(optimizer):
     return float(found.pop()) if len(found) == 1 else 0.0
 
 
+def left_to_compressors(optimizer):
+    """The parameters for which the optimizer has no momentum, so that a compressor's is not undone."""
+    return {parameter for group in optimizer.param_groups if not group.get("momentum") for parameter in group["params"]}
+
+
 def momenta_to_undo(optimizer, momenta):
-    """Those of `momenta` that Velocities must undo: all but those that the optimizer, with a momentum of 0, leaves to compressors.
+    """Those of `momenta` that the library must undo: all but those that the optimizer, with a momentum of 0, leaves to compressors.
 
     momenta: {parameter: momentum that its compressor applies}. ValueError if that does not go with this optimizer."""
     momenta = {parameter: momentum for parameter, momentum in momenta.items() if momentum}
@@ -32,7 +37,7 @@ def momenta_to_undo(optimizer, momenta):
             if group.get("momentum") and not (_is_plain(group) and momentum in (group["momentum"], _first(group))):
                 raise ValueError(f"the compressor applies a momentum of {momentum:g} in place of the optimizer's, which is "
                         f"{group['momentum']:g}: make them equal, without nesterov, dampening and maximize")
-    left = {parameter for group in optimizer.param_groups if not group.get("momentum") for parameter in group["params"]}
+    left = left_to_compressors(optimizer)
     return {parameter: momentum for parameter, momentum in momenta.items() if parameter not in left}
 
 

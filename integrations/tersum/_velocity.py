@@ -3,37 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Protocol
 
 import torch
 
-from . import _devices
-from ._exchange.velocities import Velocities
+from ._arrays import Array
+from ._exchange.plan import Planned
 from ._names import renamed
 from ._tensors import ELEMENT_TYPES, array_of
 
 _DTYPES = {code: dtype for dtype, code in ELEMENT_TYPES.items()}
 
 
-class TensorVelocities(Velocities):
-    """The velocities of gradients that are tensors."""
+class Holder(Protocol):
+    """An exchange with velocities. KeptExchange describes the methods."""
 
-    def arrive(self, name: str, result: torch.Tensor) -> None:
-        """Does what subtract() does, on the current stream."""
-        if self.planned:
-            stream = _devices.handle_of(_devices.current_stream(result.device))
-            self.subtract(name, array_of(result), stream)
+    def with_velocity(self) -> dict[str, Planned]: ...
 
-    def state_dict(self, marked: bool = False) -> dict[str, torch.Tensor]:
-        """Returns copies of the last or the marked velocities on the CPU, by gradient name."""
-        saved = {}
-        for name, one in self.planned.items():
-            saved[name] = torch.empty(one.shape, dtype=_DTYPES[one.dtype], device="cpu")
-            self.get(name, array_of(saved[name]), marked)
-        return saved
+    def velocities(self) -> dict[str, bytearray]: ...
 
-    def load_state_dict(self, saved: Mapping[str, torch.Tensor]) -> None:
-        """Takes saved velocities as the last ones, by gradient name. Missing ones become zero."""
-        saved = renamed(saved, self.planned)
-        for name, one in self.planned.items():
-            values = saved[name].to("cpu", _DTYPES[one.dtype]) if name in saved else None
-            self.set(name, None if values is None else array_of(values.contiguous()))
+    def set_velocities(self, given: Mapping[str, Array]) -> None: ...
+
+
+def velocities_of(exchange: Holder) -> dict[str, torch.Tensor]:
+    """Returns copies of the velocities on the CPU, by gradient name."""
+    planned, saved = exchange.with_velocity(), {}
+    for name, values in exchange.velocities().items():
+        shape, dtype = planned[name].shape, _DTYPES[planned[name].dtype]
+        saved[name] = torch.empty(shape, dtype=dtype, device="cpu")
+        if values:
+            saved[name].view(-1).copy_(torch.frombuffer(values, dtype=dtype))
+    return saved
+
+
+def load_velocities(exchange: Holder, saved: Mapping[str, torch.Tensor]) -> None:
+    """Takes saved velocities as the last ones, by gradient name. Missing ones become zero."""
+    planned = exchange.with_velocity()
+    tensors = {
+        name: one.to("cpu", _DTYPES[planned[name].dtype]).contiguous()
+        for name, one in renamed(saved, planned).items()
+        if name in planned
+    }
+    exchange.set_velocities({name: array_of(one) for name, one in tensors.items()})

@@ -1,10 +1,10 @@
 // What the parts of the C interface share: handles, and the border that no exception crosses.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstring>
 #include <string>
-#include <unordered_map>
 #include <utility>
 #include <vector>
 
@@ -15,10 +15,6 @@
 #include "tersum/gradient_exchange.hpp"
 #include "tersum/named_calls.hpp"
 #include "tersum/tersum.h"
-
-namespace tersum::fetch {
-class Residuals;
-}
 
 struct tersum_config {
   tersum::SettingsEnvironment settings;  // what the environment said, and what the program has set
@@ -32,8 +28,9 @@ struct tersum_work {
 };
 struct tersum_exchange {
   tersum::GradientExchange exchange;
-  std::unordered_map<std::string, std::size_t> index;
-  std::shared_ptr<tersum::fetch::Residuals> offered = {};  // it must go before the exchange
+};
+struct tersum_states {
+  tersum::SavedStates states;
 };
 struct tersum_elastic {
   tersum::ElasticJob job;
@@ -81,6 +78,18 @@ T& sized(T& given, const char* name) {
   }
   return given;
 }
+
+/// Calls a function of an exchange.
+template <class Exchange, class Function>
+int with(Exchange* exchange, Function&& function) noexcept {
+  return guarded([&] { function(required(exchange, "exchange").exchange); });
+}
+
+/// Views of data[count] of bytes[count].
+std::vector<std::span<const std::byte>> views_of(const void* const* data, const std::size_t* bytes,
+                                                 std::size_t count);
+/// A time that a fetch may take. Error InvalidArgument if it is negative.
+std::chrono::milliseconds fetch_time(std::int64_t milliseconds);
 
 /// Sizes of the tensor `name`, from given.shape[given.dimensions].
 template <class Given>

@@ -14,16 +14,6 @@ struct tersum_checkpoint {
   std::vector<tersum_residual_t> residuals;
 };
 
-namespace {
-
-std::shared_ptr<tersum::ExchangeState> state_of(const tersum_exchange_t* exchange) {
-  auto state = tersum::c_api::required(exchange, "exchange").exchange.state()->now();
-  state->require_usable();
-  return state;
-}
-
-}  // namespace
-
 using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
 
 int tersum_checkpoint_open(const void* data, size_t bytes, tersum_checkpoint_t** checkpoint) {
@@ -88,16 +78,14 @@ int tersum_exchange_commit_without(tersum_exchange_t* exchange, const size_t* gr
                                    size_t count) {
   return guarded([&] {
     if (count > 0) required(gradients, "gradients");
-    state_of(exchange)->commit_without({gradients, count});
+    required(exchange, "exchange").exchange.commit_without({gradients, count});
   });
 }
 
 int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buffer, size_t capacity,
                                    size_t* bytes) {
   return guarded([&] {
-    const auto state = state_of(exchange);
-    state->wait_all();
-    copy_saved(state->save_at(state->moment()).value(), buffer, capacity, bytes);
+    copy_saved(required(exchange, "exchange").exchange.save_committed(), buffer, capacity, bytes);
   });
 }
 
@@ -112,6 +100,7 @@ int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* da
     const auto* const first = static_cast<const std::byte*>(data);
     if (bytes > 0) required(first, "data");
     const tersum::checkpoint::Saved saved({first, bytes});
-    result = state_of(exchange)->plan().is_state_hash(saved.header.plan_hash) ? 1 : 0;
+    const auto state = required(exchange, "exchange").exchange.state()->now();
+    result = state->plan().is_state_hash(saved.header.plan_hash) ? 1 : 0;
   });
 }

@@ -138,6 +138,16 @@ int tersum_elastic_finished_step(tersum_elastic_t* job, tersum_elastic_step_t* s
   });
 }
 
+int tersum_elastic_get_velocity(const tersum_elastic_t* job, size_t exchange, size_t index,
+                                void* values) {
+  return guarded([&] { required(job, "job").job.get_velocity(exchange, index, values); });
+}
+
+int tersum_elastic_set_velocity(tersum_elastic_t* job, size_t exchange, size_t index,
+                                const void* values) {
+  return guarded([&] { required(job, "job").job.set_velocity(exchange, index, values); });
+}
+
 int tersum_elastic_scale_residuals(tersum_elastic_t* job, size_t exchange, double factor) {
   return guarded([&] { required(job, "job").job.scale_residuals(exchange, factor); });
 }

@@ -3,6 +3,7 @@
 #include <vector>
 
 #include "src/api/c_api.hpp"
+#include "src/planner/current_exchange.hpp"
 
 namespace tersum::c_api {
 namespace {
@@ -61,6 +62,7 @@ std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size
     gradient.compressor = text_or_none(given.compressor);
     if (given.owner != 0) gradient.owner = given.owner - 1;
     gradient.shape = shape_of(given, name);
+    gradient.undoes_momentum = given.undoes_momentum != 0;
     result.push_back(std::move(gradient));
   }
   return result;
@@ -76,15 +78,17 @@ void copy_statistics(const ExchangeStatistics& now, tersum_exchange_statistics_t
   result.link_sent_bytes = now.link_sent_bytes;
 }
 
-namespace {
-
-/// Calls a function of an exchange.
-template <class Exchange, class Function>
-int with(Exchange* exchange, Function&& function) noexcept {
-  return guarded([&] { function(required(exchange, "exchange").exchange); });
+std::vector<std::span<const std::byte>> views_of(const void* const* data, const std::size_t* bytes,
+                                                 std::size_t count) {
+  std::vector<std::span<const std::byte>> views;
+  for (std::size_t i = 0; i < count; ++i) {
+    const auto* const first = static_cast<const std::byte*>((&required(data, "data"))[i]);
+    if ((&required(bytes, "bytes"))[i] > 0) required(first, "data");
+    views.emplace_back(first, bytes[i]);
+  }
+  return views;
 }
 
-}  // namespace
 }  // namespace tersum::c_api
 
 using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
@@ -96,23 +100,15 @@ int tersum_exchange_create(tersum_comm_t* comm, const tersum_gradient_t* gradien
   return guarded([&] {
     auto& result = required(exchange, "exchange");
     auto list = gradients_of(gradients, gradient_count);
-    std::unordered_map<std::string, std::size_t> index;
-    for (std::size_t i = 0; i < list.size(); ++i) index.emplace(list[i].key, i);
     GradientExchange made(required(comm, "comm").communicator, std::move(list),
                           exchange_options_of(options));
-    result = new tersum_exchange{std::move(made), std::move(index)};
+    result = new tersum_exchange{std::move(made)};
   });
 }
 
 int tersum_exchange_index(const tersum_exchange_t* exchange, const char* key, size_t* index) {
-  return guarded([&] {
-    const auto& keys = required(exchange, "exchange").index;
-    const auto found = keys.find(&required(key, "key"));
-    if (found == keys.end()) {
-      throw tersum::Error(tersum::Code::InvalidArgument,
-                          "no gradient is registered under the key '" + std::string(key) + "'");
-    }
-    required(index, "index") = found->second;
+  return with(exchange, [&](const GradientExchange& gradients) {
+    required(index, "index") = gradients.state()->now()->plan().index_of(&required(key, "key"));
   });
 }
 
@@ -205,19 +201,14 @@ int tersum_exchange_load(tersum_exchange_t* exchange, const void* data, size_t b
 
 int tersum_exchange_take_over(tersum_exchange_t* exchange, const void* data, size_t bytes) {
   return with(exchange, [&](GradientExchange& gradients) {
-    gradients.take_over({&required(static_cast<const std::byte*>(data), "data"), bytes});
+    gradients.take_over(views_of(&data, &bytes, 1).front());
   });
 }
 
 int tersum_exchange_load_all(tersum_exchange_t* exchange, const void* const* data,
                              const size_t* bytes, size_t count) {
-  return with(exchange, [&](GradientExchange& gradients) {
-    std::vector<std::span<const std::byte>> all;
-    for (std::size_t i = 0; i < count; ++i)
-      all.push_back({static_cast<const std::byte*>((&required(data, "data"))[i]),
-                     (&required(bytes, "bytes"))[i]});
-    gradients.load(all);
-  });
+  return with(exchange,
+              [&](GradientExchange& gradients) { gradients.load(views_of(data, bytes, count)); });
 }
 
 int tersum_exchange_scale_residuals(tersum_exchange_t* exchange, double factor) {

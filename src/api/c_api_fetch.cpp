@@ -5,9 +5,6 @@
 #include "src/api/c_api.hpp"
 #include "src/fetch/residuals.hpp"
 
-struct tersum_states {
-  tersum::fetch::States states;
-};
 struct tersum_fetcher {
   std::shared_ptr<tersum::fetch::Fetcher> fetcher;
 };
@@ -18,13 +15,13 @@ struct tersum_reply {
 
 using namespace tersum::c_api;  // NOLINT: the functions below are this file's purpose
 
-namespace {
-
-std::chrono::milliseconds fetch_time(int64_t milliseconds) {
+std::chrono::milliseconds tersum::c_api::fetch_time(int64_t milliseconds) {
   constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 365);
   if (milliseconds < 0) throw tersum::Error(tersum::Code::InvalidArgument, "a time is negative");
   return std::min(std::chrono::milliseconds(milliseconds), kYear);
 }
+
+namespace {
 
 tersum::fetch::Deadlines deadlines_of(const tersum_fetch_deadlines_t* given) {
   tersum::fetch::Deadlines deadlines;
@@ -69,29 +66,21 @@ int tersum_states_destroy(tersum_states_t* states) {
 }
 
 int tersum_exchange_offer_state(tersum_exchange_t* exchange) {
-  return guarded([&] {
-    auto& own = required(exchange, "exchange");
-    if (!own.offered)
-      own.offered = std::make_shared<tersum::fetch::Residuals>(own.exchange.state());
-  });
+  return with(exchange, [](tersum::GradientExchange& gradients) { gradients.offer_state(); });
 }
 
 int tersum_exchange_fetch(tersum_exchange_t* exchange, int is_exact, double factor,
                           const tersum_fetch_deadlines_t* deadlines, tersum_states_t** states) {
-  return guarded([&] {
-    const auto& offered = required(exchange, "exchange").offered;
+  return with(exchange, [&](const tersum::GradientExchange& gradients) {
     auto& result = required(states, "states");
-    if (!offered)
-      throw tersum::Error(tersum::Code::InvalidState,
-                          "fetch: call tersum_exchange_offer_state() on all ranks first");
-    result = new tersum_states{offered->fetch(is_exact != 0, factor, deadlines_of(deadlines))};
+    const auto [silence, total] = deadlines_of(deadlines);
+    result = new tersum_states{gradients.fetch({is_exact != 0, factor, silence, total})};
   });
 }
 
 int tersum_exchange_withdraw_state(tersum_exchange_t* exchange, int64_t linger_ms) {
-  return guarded([&] {
-    if (const auto& offered = required(exchange, "exchange").offered)
-      offered->close(fetch_time(linger_ms));
+  return with(exchange, [&](tersum::GradientExchange& gradients) {
+    gradients.withdraw_state(fetch_time(linger_ms));
   });
 }
 
@@ -100,11 +89,8 @@ int tersum_hand_out(tersum_comm_t* comm, const void* const* data, const size_t* 
   return guarded([&] {
     auto& rank = required(holder, "holder");
     auto& result = required(states, "states");
-    std::vector<std::span<const std::byte>> loaded;
-    for (size_t i = 0; i < count; ++i)
-      loaded.push_back(state_at((&required(data, "data"))[i], (&required(bytes, "bytes"))[i]));
-    result =
-        new tersum_states{tersum::fetch::hand_out(required(comm, "comm").communicator, loaded)};
+    result = new tersum_states{
+        tersum::hand_out(required(comm, "comm").communicator, views_of(data, bytes, count))};
     rank = result->states.holder;
   });
 }
@@ -167,5 +153,5 @@ int tersum_fetcher_destroy(tersum_fetcher_t* fetcher) {
 }
 
 int tersum_fetch_finish(int64_t linger_ms) {
-  return guarded([&] { tersum::fetch::Fetcher::close_all(fetch_time(linger_ms)); });
+  return guarded([&] { tersum::finish_fetching(fetch_time(linger_ms)); });
 }

@@ -54,6 +54,12 @@ std::optional<ElasticStep> ElasticJob::finished_step() const {
 void ElasticJob::scale_residuals(std::size_t exchange, double factor) {
   job_->scale_residuals(exchange, factor);
 }
+void ElasticJob::get_velocity(std::size_t exchange, std::size_t index, void* values) const {
+  job_->velocities(exchange).get(index, values);
+}
+void ElasticJob::set_velocity(std::size_t exchange, std::size_t index, const void* values) {
+  job_->velocities(exchange).set(index, values);
+}
 double ElasticJob::momentum(std::size_t exchange, std::size_t index) const {
   return job_->momentum(exchange, index);
 }

@@ -64,7 +64,12 @@ std::size_t Job::add_exchange(std::vector<Gradient> gradients, const ExchangeOpt
   require_own_process();
   if (has_started_)
     throw Error(Code::InvalidState, "declare all gradients before the elastic job's first step");
-  const std::size_t exchange = member_.add_exchange(std::move(gradients), options);
+  const std::size_t exchange = member_.add_exchange(gradients, options);
+  runtime::Velocities& velocities = velocities_.emplace_back();
+  for (std::size_t g = 0; g < gradients.size(); ++g) {
+    if (gradients[g].count == 0) gradients[g].memory = MemoryType::Host;
+    velocities.add(gradients[g], momentum(exchange, g));
+  }
   factors_.push_back(1);
   return exchange;
 }
@@ -73,15 +78,8 @@ ExchangeStatistics Job::statistics(std::optional<std::size_t> exchange) const {
   const std::lock_guard lock(mutex_);
   const std::vector<ExchangeStatistics> all = is_taken_ ? statistics_ : member_.statistics();
   ExchangeStatistics sum;
-  for (std::size_t e = 0; e < all.size(); ++e) {
-    if (exchange.value_or(e) != e) continue;
-    sum.steps += all[e].steps;
-    sum.sent_bytes += all[e].sent_bytes;
-    sum.link_sent_bytes += all[e].link_sent_bytes;
-    sum.dense_bytes += all[e].dense_bytes;
-    sum.slices += all[e].slices;
-    sum.overdrawn_slices += all[e].overdrawn_slices;
-  }
+  for (std::size_t e = 0; e < all.size(); ++e)
+    if (exchange.value_or(e) == e) sum += all[e];
   return sum;
 }
 
@@ -91,8 +89,14 @@ void Job::scale_residuals(std::size_t exchange, double factor) {
     throw Error(Code::InvalidArgument,
                 "scale_residuals needs an exchange of add_exchange(), and a positive factor");
   }
+  velocities_[exchange].scale(factor);
   const std::lock_guard lock(mutex_);
   factors_[exchange] *= factor;
+}
+
+runtime::Velocities& Job::velocities(std::size_t exchange) {
+  if (exchange < velocities_.size()) return velocities_[exchange];
+  throw Error(Code::InvalidArgument, "velocities need an exchange of add_exchange()");
 }
 
 void Job::apply_factor(std::size_t exchange) {
@@ -259,7 +263,8 @@ ElasticStep Job::finish_step() {
   if (turn.missed() != nullptr) return finished_.emplace(take_missed(step));
   if (!step.is_passed_on) pass_on(step);
   const Outcome outcome = member_.finish_step(waits_for_all);
-  if (outcome.has_result) exchange.deliver(member_.result(), outcome.factor, step.data);
+  if (outcome.has_result)
+    exchange.deliver(member_.result(), outcome.factor, step.data, velocities_[step.exchange]);
   return finished_.emplace(outcome.step);
 }
 
@@ -282,7 +287,8 @@ ElasticStep Job::take_missed(const Step& step) {
   }
   if (missed.outcome.has_result) {
     member_.late_gradients(step.exchange).add(step.data);
-    member_.exchange(step.exchange).deliver(missed.result, missed.outcome.factor, step.data);
+    member_.exchange(step.exchange)
+        .deliver(missed.result, missed.outcome.factor, step.data, velocities_[step.exchange]);
   }
   ElasticStep done = missed.outcome.step;
   lock.lock();

@@ -42,6 +42,8 @@ class Job {
   double momentum(std::size_t exchange, std::size_t index) const;
   /// Takes effect before the exchange's next step.
   void scale_residuals(std::size_t exchange, double factor);
+  /// They follow the results that the program gets, also those of steps that it has missed.
+  runtime::Velocities& velocities(std::size_t exchange);
   void leave();
   void abort() { member_.abort(); }
   /// Of one exchange, or of all.
@@ -91,6 +93,7 @@ class Job {
   std::uint64_t check_ = 0;
   std::optional<Step> step_;
   std::optional<ElasticStep> finished_;
+  std::vector<runtime::Velocities> velocities_;  ///< by exchange
 
   mutable std::mutex mutex_;
   std::condition_variable changed_;

@@ -33,6 +33,7 @@ LastingExchange::LastingExchange(const Communicator& alone, std::vector<Gradient
     const std::string name = "gradient " + gradient.key;
     if (gradient.owner) refuse_unsupported(name + " with an owner", "ranks change, so give none");
     if (!is_floating(gradient.dtype)) refuse_unsupported(name + " of integers", "use floats");
+    gradient.undoes_momentum = false;  // deliver() does, since a result may come from another rank.
     const MemoryType memory = std::exchange(gradient.memory, MemoryType::Host);
     parts_.push_back({.bytes = gradient.count * element_bytes(gradient.dtype),
                       .is_on_device = memory != MemoryType::Host && gradient.count > 0});
@@ -213,7 +214,9 @@ void LastingExchange::abandon() {
 }
 
 void LastingExchange::deliver(const StepBuffer& result, double factor,
-                              std::span<const std::optional<Submitted>> all) const {
+                              std::span<const std::optional<Submitted>> all,
+                              runtime::Velocities& velocities) const {
+  const auto current = on_its_device();
   std::uint64_t step = 0;
   std::memcpy(&step, result.at(host_bytes_ - sizeof(step)), sizeof(step));
   std::vector<Stream> streams;
@@ -232,13 +235,16 @@ void LastingExchange::deliver(const StepBuffer& result, double factor,
     if (!to.is_on_device) {
       std::memcpy(to.data, source, part.bytes);
     } else if (is_mean) {
-      note_stream(streams, to.stream);
       device_->start_copy(to.data, source, part.bytes, to.stream);
     } else {
       device_->copy(to.data, source, part.bytes, to.stream);
     }
+    if (to.is_on_device) note_stream(streams, to.stream);
+    velocities.look(g, to.data, to.stream);
+    velocities.subtract(g, to.data, to.stream);
   }
   for (const Stream stream : streams) device_->wait(stream);
+  velocities.commit_if_finite();
 }
 
 // ---- residuals ----

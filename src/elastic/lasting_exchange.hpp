@@ -62,7 +62,7 @@ class LastingExchange {
   void abandon();
   /// Gives all gradients their result. `factor`: the number of ranks over that of their gradients.
   void deliver(const StepBuffer& result, double factor,
-               std::span<const std::optional<Submitted>> all) const;
+               std::span<const std::optional<Submitted>> all, runtime::Velocities& velocities) const;
 
   /// Between steps. Empty if it has never been open, or has been dropped.
   std::vector<std::byte> residuals() const;

@@ -89,6 +89,9 @@ class Group {
   }
   const std::vector<int>& members() const noexcept { return members_; }
 
+  /// The time before this counts for no deadline or warning of its operations. Any thread.
+  std::atomic<std::chrono::steady_clock::time_point> excused_until{};
+
   /// Why this communicator has ended, or Ok. Any thread.
   Status failure() const {
     if (!failed_.load(std::memory_order_acquire)) return {};

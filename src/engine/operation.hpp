@@ -159,6 +159,9 @@ class Operation : public std::enable_shared_from_this<Operation> {
   /// One collective may follow another: messages from now on do not meet earlier ones of equal hops.
   /// All ranks call it alike.
   void begin_phase() noexcept { ++phase_; }
+  std::uint64_t phase() const noexcept { return phase_; }
+  /// For ranks that have gone through phases without the others, and whose messages there have ended.
+  void return_to_phase(std::uint64_t phase) noexcept { phase_ = phase; }
 
   /// Starts to send to / receive from a rank of those that take part. `hop` numbers the messages
   /// between two ranks within this phase of the operation. Throws the operation's Error if it has failed.

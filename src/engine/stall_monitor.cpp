@@ -132,6 +132,8 @@ void StallMonitor::look_at(Operation& operation, Clock::time_point now) {
   }
   if (operation.queue_moved != nullptr)
     excuse(operation, operation.started_ + operation.paused_, *operation.queue_moved);
+  excuse(operation, operation.started_ + operation.paused_,
+         std::min(now, operation.group().excused_until.load()));
   if (now >= operation.deadline_) {
     look_later(operation, now + step);
     return time_out(operation);

@@ -118,10 +118,11 @@ Task<> exchange_by_host(Operation& op, const SliceJob& job, const SliceShares& s
       };
     }
     op.narrow(own_holders(job, shares));
-    const std::unique_ptr<SliceCodec> codec = inside.codec(between);
-    Task<> messages = exchange_messages(op, between, *codec);
+    const std::uint64_t phase = op.phase();
+    Task<> messages = inside.exchange(between);
     co_await messages;
     op.narrow({});
+    if (job.has_rounds()) op.return_to_phase(phase);  // The other ranks have seen no round.
   }
   if (lacks_halfway) {  // second halves wait for all first ones
     co_await job.halfway(op);

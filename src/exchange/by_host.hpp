@@ -5,6 +5,7 @@
 //   2. The holders of a share exchange these sums, as if each host were one rank.
 //   3. Each holder hands the result to the other ranks of its host.
 // A slice with an owner is one share, which the owner holds on its own host. It has no third step.
+// A method with rounds gets whole gradients, so each of these has one holder on each host.
 //
 // For an average, each sum is divided by ranks / hosts. So residuals keep the size of a gradient,
 // and all ranks weigh the same where hosts differ.
@@ -53,8 +54,8 @@ class InsideHost {
   virtual void free_sums() = 0;
   /// The results of each share go from its holder to the other ranks.
   virtual Task<> spread() = 0;
-  /// For step 2.
-  virtual std::unique_ptr<SliceCodec> codec(const SliceJob& job) = 0;
+  /// Step 2, for a job of job_between_hosts().
+  virtual Task<> exchange(const SliceJob& between) = 0;
 
  protected:
   /// Hops that no exchange between hosts has. A step may take three.

@@ -104,6 +104,8 @@ class DeviceGradients {
   /// seen an infinity or a NaN, here or in another copy of this step. [engine]
   virtual Task<bool> copy(Operation& op, void* to, const void* from, std::size_t count, DType dtype,
                           bool look) = 0;
+  /// The stream in which copy() works. [engine]
+  virtual Stream copy_stream() = 0;
 };
 
 /// False if this build has no GPU form of `compressor`: slices on GPUs are then compressed on the

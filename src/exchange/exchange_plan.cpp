@@ -9,12 +9,11 @@
 
 #include "compressors/feedback.hpp"
 #include "compressors/rules.hpp"
-#include "compressors/state/small_residual.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/hash.hpp"
 #include "src/base/config.hpp"
 #include "src/exchange/sizes/device_sizes.hpp"
-#include "tersum/rounds.hpp"
+#include "src/exchange/states/dropping.hpp"
 
 namespace tersum {
 namespace {
@@ -85,6 +84,11 @@ bool remembers(const Compressor& compressor) {
   const CompressorTraits& traits = compressor.traits();
   return traits.aggregation == Aggregation::Rounds || traits.dense_steps > 0 ||
          compressor.make_state(1) != nullptr;
+}
+
+/// Whether only ExchangeOptions::residuals_by_host lets hosts add up first for such a method.
+bool needs_option_for_hosts(const CompressorTraits& traits) {
+  return traits.aggregation == Aggregation::Rounds || traits.sends_changes;
 }
 
 /// Returns the cast with which an uncompressed gradient of 16 bits crosses the link to its owner, or
@@ -238,6 +242,7 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
                       std::to_string(ranks) + " ranks");
     gradient.method =
         rules.choose(gradient.key, gradient.count, gradient.dtype, gradient.compressor);
+    if (options.without_state) gradient.method = method_without_state(gradient);
     gradient.method = compressors::with_momentum_of_optimizer(gradient.method, options.momentum);
     gradient.reducer = gradient.method->reducer() ? gradient.method->reducer() : gradient.method;
     gradient.cast = cast_for(gradient, hosts, is_dense);
@@ -307,7 +312,8 @@ bool ExchangePlan::may_go_by_host(const PlannedGradient& gradient) const {
   const CompressorTraits& traits = gradient.method->traits();
   const bool counts_senders = over_senders && traits.aggregation == Aggregation::SparseMerge;
   return is_floating(gradient.dtype) && element_bytes(gradient.dtype) <= sizeof(float) &&
-         traits.aggregation != Aggregation::Rounds && !traits.sends_changes && !counts_senders;
+         (residuals_by_host || !needs_option_for_hosts(traits)) && !traits.counts_ranks &&
+         !counts_senders;
 }
 
 bool ExchangePlan::is_summed_for_owner(const PlannedGradient& gradient) const {
@@ -317,7 +323,7 @@ bool ExchangePlan::is_summed_for_owner(const PlannedGradient& gradient) const {
 
 bool ExchangePlan::is_summed_by_gpus(const PlannedGradient& gradient) const {
   return may_go_by_host(gradient) && hosts.is_nested() && hosts.is_even() && !gradient.owner &&
-         gradient.is_compressed_on_device();
+         gradient.is_compressed_on_device() && !needs_option_for_hosts(gradient.method->traits());
 }
 
 void ExchangePlan::choose_paths(bool gpus_add_up) {
@@ -334,19 +340,25 @@ void ExchangePlan::choose_paths(bool gpus_add_up) {
     hosts_keep_state = hosts_keep_state || (gradient.by_host && gradient.has_state);
   }
   if (!hosts_keep_state) return;
-  hash = runtime::mix(hash, hosts.digest());
-  state_hash = runtime::mix(state_hash, hosts.digest());
+  layout_hash = hosts.digest();
+  // No entry of a checkpoint says whether its estimates are those of a rank or of a host.
+  const auto has_estimates = [](const PlannedGradient& gradient) {
+    return gradient.by_host && gradient.method->traits().sends_changes;
+  };
+  if (std::ranges::any_of(gradients, has_estimates)) layout_hash = runtime::mix(layout_hash, 1);
+  hash = runtime::mix(hash, layout_hash);
+  state_hash = runtime::mix(state_hash, layout_hash);
   // The slices say which rank of a host holds a residual, so the other side must have cut the same.
   const bool on_devices = std::ranges::all_of(gradients, &PlannedGradient::on_device);
   hash_in_other_memory =
-      runtime::mix(hash_of_runs(*this, inputs_if_moved(*this, !on_devices), cuts), hosts.digest());
+      runtime::mix(hash_of_runs(*this, inputs_if_moved(*this, !on_devices), cuts), layout_hash);
 }
 
 std::uint64_t ExchangePlan::hash_with_keys(const std::vector<std::string>& keys) const {
   std::vector<scheduler::PlanInput> named = inputs;
   for (std::size_t g = 0; g < named.size(); ++g) named[g].key = keys[g];
   const std::uint64_t own = hash_of_runs(*this, named, cuts);
-  return hosts_keep_state ? runtime::mix(own, hosts.digest()) : own;
+  return hosts_keep_state ? runtime::mix(own, layout_hash) : own;
 }
 
 std::size_t ExchangePlan::index_of(std::string_view key) const {
@@ -360,141 +372,6 @@ const PlannedGradient& ExchangePlan::gradient(std::size_t number) const {
   if (number < gradients.size()) return gradients[number];
   throw Error(Code::InvalidArgument, "gradient index " + std::to_string(number) +
                                          " is outside 0.." + std::to_string(gradients.size() - 1));
-}
-
-// ---- memory ----
-
-std::size_t ExchangePlan::residual_bytes_on_device() const {
-  std::size_t bytes = 0;
-  for (const PlannedGradient& gradient : gradients) {
-    if (!gradient.is_compressed_on_device() || !gradient.has_state) continue;
-    bytes += runtime::device_form_bytes(*gradient.method, gradient.count);
-    if (gradient.method->traits().aggregation == Aggregation::Recompress && !gradient.owner)
-      bytes += runtime::device_form_bytes(*gradient.reducer, gradient.count);
-  }
-  return bytes;
-}
-
-std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
-                                               const PlannedGradient& gradient) {
-  if (const auto* method = dynamic_cast<const RoundsCompressor*>(&compressor))
-    return method->make_shaped_state(gradient.shape);
-  return compressor.make_state(gradient.count);
-}
-
-/// The owner of a share has a residual as long as the gradient, and writes only its share of it.
-static void release_zeros(CompressorState* state) {
-  if (auto* const full = dynamic_cast<compressors::StepBuffers*>(state)) full->release_zeros();
-  if (auto* const small = dynamic_cast<compressors::SmallResidual*>(state)) small->release_zeros();
-}
-
-static std::unique_ptr<CompressorState> state_on_device(runtime::DeviceGradients& device,
-                                                        const ExchangePlan& plan,
-                                                        const Compressor& compressor,
-                                                        const PlannedGradient& gradient) try {
-  return device.make_state(compressor, gradient.shape);
-} catch (const Error& error) {
-  if (error.code() != Code::OutOfMemory || !gradient.has_state) throw;
-  gradient.refuse(": the GPU has no room for the residuals of " + compressor.spec() +
-                      ". Those of all gradients take " +
-                      std::to_string(plan.residual_bytes_on_device()) +
-                      " bytes. Use preset:lean, which keeps none (" +
-                      error.status().message() + ")",
-                  Code::OutOfMemory);
-}
-
-ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
-                               std::shared_ptr<const ExchangePlan> plan)
-    : plan_(std::move(plan)), rank_(static_cast<std::uint32_t>(communicator.group->world())) {
-  Session& session = *communicator.session;
-  if (std::ranges::any_of(plan_->gradients, &PlannedGradient::on_device)) {
-    session.lend_device_memory();
-    device_ = runtime::open_device_gradients(session, communicator.group);
-  }
-  for (const PlannedGradient& gradient : plan_->gradients) {
-    Place& place = places_.emplace_back();
-    const auto make_state = [&](const Compressor& compressor) {
-      auto state = gradient.is_compressed_on_device()
-                       ? state_on_device(*device_, *plan_, compressor, gradient)
-                       : state_on_host(compressor, gradient);
-      return state ? states_.emplace_back(std::move(state)).get() : nullptr;
-    };
-    const CompressorTraits& traits = gradient.method->traits();
-    if (traits.name != "none") place.state = make_state(*gradient.method);
-    if (gradient.on_device() && gradient.owner)  // its dense elements travel as payloads, too
-      device_->make_state(traits.name == "none" ? *gradient.method : *plan_->none, {});
-    if (gradient.on_device() && gradient.cast) device_->make_state(*gradient.cast, {});
-    if (gradient.is_compressed_on_device() && gradient.is_relayed)
-      device_->make_state(*gradient.reducer, {});  // for its kernels: it has no state
-    if (traits.aggregation == Aggregation::Recompress && !gradient.owner)
-      place.reducer_state = make_state(*gradient.reducer);
-    release_zeros(place.reducer_state);
-    if (plan_->residuals_by_host && plan_->hosts.is_nested() && plan_->may_go_by_host(gradient))
-      release_zeros(place.state);
-    const int rank = communicator.group->rank();
-    if (gradient.on_device() && gradient.owner.value_or(rank) == rank && !plan_->in_place)
-      place.result = device_->allocate(gradient.bytes());
-    else if (!gradient.on_device() && !plan_->in_place)
-      place.backup = backups_.emplace_back(gradient.bytes()).data();
-  }
-}
-
-void ExchangeMemory::reset() {
-  for (std::size_t g = 0; g < places_.size(); ++g) {
-    const PlannedGradient& gradient = plan_->gradients[g];
-    const auto renew = [&](CompressorState* state, const Compressor& compressor) {
-      if (state == nullptr) return;
-      if (const auto fresh = state_on_host(compressor, gradient)) state->load(fresh->save());
-    };
-    renew(places_[g].state, *gradient.method);
-    renew(places_[g].reducer_state, *gradient.reducer);
-  }
-}
-
-std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
-                                                            std::uint64_t step) const {
-  const PlannedSlice& planned = plan_->slices[slice];
-  const PlannedGradient& first = plan_->gradients[planned.gradients.front()];
-  const bool begins = step < first.method->traits().dense_steps;
-  auto job = std::make_shared<runtime::SliceJob>();
-  job->dtype = first.dtype;
-  job->op = plan_->op;
-  job->compressor = begins ? plan_->none : first.method;
-  job->reducer = begins ? plan_->none : first.reducer;
-  if (first.cast) job->compressor = job->reducer = first.cast;
-  job->owner = first.owner.value_or(runtime::SliceJob::kAll);
-  job->is_relayed = first.is_relayed;
-  job->on_host = first.on_host;
-  const CompressorTraits& traits = job->compressor->traits();
-  job->dense = (traits.name == "none" && !first.owner) || job->on_host ||
-               (job->has_rounds() && !first.on_device());
-  job->over_senders = plan_->over_senders && traits.aggregation == Aggregation::SparseMerge;
-  job->slice = slice;
-  job->device = first.on_device() ? device_.get() : nullptr;
-  if (job->device != nullptr && !job->dense && !begins && first.has_state && !first.owner &&
-      traits.aggregation == Aggregation::Recompress)
-    job->share_unit = device_->share_unit(first.method);
-  for (const auto& [gradient, offset, count] : planned.segments) {
-    const Place& place = places_[gradient];
-    job->parts.push_back(
-        {gradient,
-         offset,
-         count,
-         nullptr,
-         place.result == nullptr ? nullptr : place.result + offset * element_bytes(first.dtype),
-         place.state,
-         place.reducer_state,
-         {plan_->seed, step, plan_->gradients[gradient].name_hash, offset, rank_},
-         plan_->gradients[gradient].shape});
-  }
-  if (job->count() == 0) return job;
-  const bool shares_state = first.has_state && !first.owner && !begins &&
-                            (first.by_host || traits.aggregation == Aggregation::Recompress);
-  if (shares_state)
-    plan_->place_residuals(*job);
-  else if (begins ? first.dense_by_host : first.by_host)
-    plan_->hosts.cut(*job);
-  return job;
 }
 
 }  // namespace tersum

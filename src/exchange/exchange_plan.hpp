@@ -17,6 +17,7 @@
 #include "scheduler/scheduler.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/host_layout.hpp"
+#include "src/exchange/momentum/velocities.hpp"
 #include "src/exchange/slice_job.hpp"
 #include "src/session/session.hpp"
 #include "tersum/gradient_exchange.hpp"
@@ -146,6 +147,7 @@ struct ExchangePlan {
   std::uint64_t hash = 0;
   std::uint64_t state_hash = 0;          ///< the same of `runs`; checkpoints hold it
   std::uint64_t hash_without_hosts = 0;  ///< what that is unless hosts keep state
+  std::uint64_t layout_hash = 0;         ///< what is mixed into it if they do
   /// `state_hash` with the gradients on GPUs, or if they are there, in host memory. Only with state.
   std::optional<std::uint64_t> hash_in_other_memory;
 };
@@ -173,8 +175,12 @@ class ExchangeMemory {
     return places_[gradient].reducer_state;
   }
 
+  runtime::Velocities& velocities() noexcept { return velocities_; }
+
   /// All states become as they were before the first step.
   void reset();
+  /// States keep what the step has written if it counts, and else forget it.
+  void end_step(bool counts) noexcept;
 
   /// A step in which no compressor warms up any more.
   static constexpr std::uint64_t kAfterWarmup = ~std::uint64_t{0};
@@ -202,6 +208,7 @@ class ExchangeMemory {
   std::unique_ptr<runtime::DeviceGradients> device_;  ///< outlives the states
   std::vector<std::unique_ptr<CompressorState>> states_;
   std::vector<std::vector<std::byte, compressors::HugePages<std::byte>>> backups_;
+  runtime::Velocities velocities_;
   std::vector<Place> places_;  ///< by gradient
 };
 

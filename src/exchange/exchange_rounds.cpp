@@ -3,9 +3,6 @@
 #include <algorithm>
 #include <iterator>
 
-#include "src/base/config.hpp"
-#include "src/collectives/flow.hpp"
-
 namespace tersum {
 
 using runtime::Operation;
@@ -136,7 +133,7 @@ void ExchangeRounds::abandon(const Status& status) {
 
 std::pair<std::uint64_t, std::uint64_t> ExchangeRounds::restart() {
   communicator_->session->run_on_engine([this] {
-    for (const auto& state : memory_->states()) state->rollback();
+    memory_->end_step(false);
     wanted_round_ = round_ + 1;
     begin_round(wanted_round_, step_);
   });
@@ -189,7 +186,7 @@ void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
 /// Goes on to where the callers are, as far as rounds have ended.
 void ExchangeRounds::advance() {
   while (round_ < wanted_round_ && slices_to_end_ == 0) {
-    for (const auto& state : memory_->states()) finite_ ? state->commit() : state->rollback();
+    memory_->end_step(finite_);
     begin_round(round_ + 1, step_ + 1);
     if (auto waiting = later_.extract(round_); !waiting.empty())
       take(round_, std::move(waiting.mapped()), Status::ok());
@@ -357,9 +354,8 @@ Task<> ExchangeRounds::run_slice(Operation& op, std::uint32_t slice, std::shared
     const bool finite = co_await look;
     finite_ = finite_ && finite;
   }
-  if (job->device == nullptr) co_return;
-  if (gets_result) co_await deliver_on_device(op, slice, *job);
-  if (plan_->has_state && job->owner != SliceJob::kAll) {
+  if (gets_result && (job->device != nullptr || plan_->has_state)) co_await deliver(op, slice, *job);
+  if (plan_->has_state && job->device != nullptr && job->owner != SliceJob::kAll) {
     Task<bool> verdict = all_finite(op, *job, finite_);
     const bool finite = co_await verdict;
     finite_ = finite_ && finite;
@@ -383,40 +379,6 @@ void ExchangeRounds::end_first_half() {
   if (--first_halves_to_end_ > 0) return;
   for (std::uint32_t slice = 0; slice < slices_.size(); ++slice)
     if (slices_[slice].second_half) enqueue(slice);
-}
-
-/// Results overwrite gradients in host memory. If a slice of a gradient fails, it gets its elements
-/// back. The copy also brings them into the cache, where the exchange needs them next.
-Task<> ExchangeRounds::back_up(Operation& op, const SliceJob& job) {
-  op.set_stage(Stage::Granted, "copying");
-  const std::size_t bytes = job.count() * element_bytes(job.dtype);
-  const bool stays_here = job.dense && bytes < 2 * kLargestUsualSlice;  // this thread adds them
-  auto copy = op.compute(stays_here ? 0 : bytes, [&] {
-    for (const runtime::SlicePart& part : job.parts) {
-      const std::span<std::byte> backup = memory_->backup(part);
-      runtime::copy_to_backup(part.data, backup.data(), backup.size());
-    }
-  });
-  co_await copy;
-  for (const runtime::SlicePart& part : job.parts)
-    gradients_[part.gradient].backed_up.push_back(part);
-}
-
-/// Gradients whose last slice this is: their results are whole. Unless they were written in place,
-/// only now the user's memory changes.
-Task<> ExchangeRounds::deliver_on_device(Operation& op, std::uint32_t slice, const SliceJob& job) {
-  for (std::size_t gradient : planned(slice).gradients) {
-    const std::size_t count = plan_->gradients[gradient].count;
-    if (--gradients_[gradient].slices_to_deliver > 0 || count == 0) continue;
-    if (gradients_[gradient].skipped) continue;
-    void *const data = gradients_[gradient].data, *const staged = memory_->result(gradient);
-    if (staged == nullptr && !plan_->has_state) continue;
-    op.set_stage(Stage::Decompressed, "copying");
-    Task<bool> copy = job.device->copy(op, data, staged != nullptr ? staged : data, count,
-                                       job.dtype, plan_->has_state);
-    const bool finite = co_await copy;
-    finite_ = finite_ && finite;
-  }
 }
 
 void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {

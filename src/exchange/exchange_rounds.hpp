@@ -64,6 +64,9 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
   void change_step(std::uint64_t step);
 
   // These serve the calls of GradientExchange with the same names. Only waiting() blocks.
+  void hold_deadlines(bool is_held) noexcept {
+    group_->excused_until = is_held ? runtime::Clock::time_point::max() : runtime::Clock::now();
+  }
   void let_payloads_wait(std::uint64_t round);
   void set_aside(std::uint64_t round, std::size_t gradient, std::shared_ptr<WorkState> released);
   WaitingGradient waiting(std::uint64_t round, std::size_t gradient);
@@ -137,14 +140,14 @@ class ExchangeRounds : public std::enable_shared_from_this<ExchangeRounds> {
                             std::shared_ptr<runtime::SliceJob> job);
   runtime::Task<> halfway(runtime::Operation& op, std::uint32_t slice);
   void end_first_half();
-  runtime::Task<> back_up(runtime::Operation& op, const runtime::SliceJob& job);
-  runtime::Task<> deliver_on_device(runtime::Operation& op, std::uint32_t slice,
-                                    const runtime::SliceJob& job);
   void set_stage(std::uint32_t slice, Stage stage) noexcept;
   void on_slice_end(std::uint32_t slice, const Status& status);
   void on_arrival(std::uint64_t round, std::uint32_t slice);
   void fail_round(std::uint64_t round, const Status& status);
   void complete_if_ended(GradientTrack& track);
+  // These are in states/results.cpp.
+  runtime::Task<> back_up(runtime::Operation& op, const runtime::SliceJob& job);
+  runtime::Task<> deliver(runtime::Operation& op, std::uint32_t slice, const runtime::SliceJob& job);
   // These are in early_waits/splits.cpp.
   static std::vector<Single> singles_of(const ExchangePlan& plan);
   const PlannedSlice& planned(std::uint32_t slice) const;

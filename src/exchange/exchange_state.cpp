@@ -337,9 +337,7 @@ void ExchangeState::abandon() {
 }
 
 void ExchangeState::keep_abandoned_step() {
-  communicator_->session->run_on_engine([this] {
-    for (const auto& state : memory_->states()) state->commit();
-  });
+  communicator_->session->run_on_engine([this] { memory_->end_step(true); });
 }
 
 void ExchangeState::set_step(std::uint64_t step) {
@@ -382,6 +380,16 @@ std::optional<std::uint64_t> ExchangeState::steps_before_next() const {
   if (submitted_count_ == 0) return committed_steps_;
   if (submitted_count_ == works_.size()) return committed_steps_ + 1;
   return std::nullopt;
+}
+
+bool ExchangeState::has_all_gradients() const {
+  const std::lock_guard lock(mutex_);
+  return submitted_count_ == works_.size();
+}
+
+runtime::Velocities& ExchangeState::velocities() {
+  rounds_->settle();
+  return memory_->velocities();
 }
 
 ExchangeStatistics ExchangeState::statistics() const {

@@ -44,6 +44,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   bool has_state() const noexcept { return plan_->has_state; }
   Work submit(std::span<const Submission> bucket, Stream stream);
   void skip_rest();
+  void hold_deadlines(bool is_held) noexcept { rounds_->hold_deadlines(is_held); }
   bool let_payloads_wait();
   Work set_aside(std::size_t index);
   WaitingGradient waiting(std::size_t index) const;
@@ -78,7 +79,8 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// left, what each of them has, who do it alone, and what it has inherited. Member: the same,
   /// its own first, of which it also keeps what share_common_state() needs.
   enum class Source { Own, All, Survivor, Member };
-  void load(std::span<const std::span<const std::byte>> saved, Source source);
+  /// `warns`: of residuals whose gradients the plan lacks.
+  void load(std::span<const std::span<const std::byte>> saved, Source source, bool warns = true);
   /// Collective, through host memory, before the first step and set_step(). The compressors of all ranks
   /// get the same common state, from those that have loaded theirs as members.
   void share_common_state(Communicator communicator, bool is_member);
@@ -88,6 +90,10 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   ExchangeStatistics statistics() const;
   /// How many steps there have been, if the next submit() begins another one.
   std::optional<std::uint64_t> steps_before_next() const;
+  /// Whether all gradients of an uncommitted step have been submitted or skipped.
+  bool has_all_gradients() const;
+  /// As the last commit has left them. Change them only between steps. Blocks.
+  runtime::Velocities& velocities();
 
  private:
   static std::shared_ptr<ExchangeState> open_plan(const Communicator& communicator,

@@ -18,8 +18,10 @@ class InsideHostMemory final : public InsideHost {
   Task<const float*> reduce() override;
   void free_sums() override { op_.give_back(std::exchange(sums_, {})); }
   Task<> spread() override;
-  std::unique_ptr<SliceCodec> codec(const SliceJob& job) override {
-    return make_host_codec(op_, job);
+  Task<> exchange(const SliceJob& between) override {
+    const std::unique_ptr<SliceCodec> codec = make_host_codec(op_, between);
+    Task<> messages = exchange_messages(op_, between, *codec);
+    co_await messages;
   }
 
  private:

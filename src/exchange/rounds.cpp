@@ -156,13 +156,16 @@ Task<> rounds_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   }
   const auto& method = dynamic_cast<const RoundsCompressor&>(*job.compressor);
   const std::size_t count = job.count(), bytes = count * sizeof(float);
-  Task<std::span<const std::byte>> gathering = codec.gather();
-  const std::span<const std::byte> elements = co_await gathering;
+  std::span<const std::byte> elements(job.parts.front().data, job.of_hosts ? bytes : 0);
+  if (!job.of_hosts) {  // A host's sums lie one after the other already.
+    Task<std::span<const std::byte>> gathering = codec.gather();
+    elements = co_await gathering;
+  }
   const std::span<std::byte> results = codec.sums();
   const auto floats = [&] { return reinterpret_cast<float*>(op.scratch(bytes).data()); };
   const bool are_floats = job.dtype == DType::Float32;
   const float* input = reinterpret_cast<const float*>(elements.data());
-  if (!are_floats) {
+  if (job.input_dtype() != DType::Float32) {
     float* const converted = floats();
     input = converted;
     auto convert = op.compute(

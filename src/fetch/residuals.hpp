@@ -11,12 +11,7 @@
 
 namespace tersum::fetch {
 
-/// Checkpoints of an exchange, and what they lack.
-struct States {
-  std::vector<Bytes> saved = {};
-  std::string missing = {};  ///< empty if nothing is
-  int holder = -1;           ///< of hand_out(): the rank whose checkpoints were chosen
-};
+using States = SavedStates;
 
 /// Lets rank 0 fetch the compressors' states of one exchange. That needs nothing of the other
 /// ranks' programs, and no call in a step.

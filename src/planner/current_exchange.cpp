@@ -174,40 +174,29 @@ void CurrentExchange::replace(const std::string& compressor) {
       ExchangeState::open(planning_->communicator, std::move(gradients), planning_->options);
   const std::span<const std::byte> view(saved);
   next->load({&view, 1}, ExchangeState::Source::Own);
+  next->velocities().load(before->velocities().save());
   before->close();
   const ExchangeStatistics counted = before->statistics();
   const std::lock_guard lock(mutex_);
   exchange_ = std::move(next);
-  earlier_.steps += counted.steps;
-  earlier_.sent_bytes += counted.sent_bytes;
-  earlier_.link_sent_bytes += counted.link_sent_bytes;
-  earlier_.dense_bytes += counted.dense_bytes;
-  earlier_.slices += counted.slices;
-  earlier_.overdrawn_slices += counted.overdrawn_slices;
+  earlier_ += counted;
 }
 
 void CurrentExchange::load(std::span<const std::span<const std::byte>> saved,
-                           ExchangeState::Source source) {
+                           ExchangeState::Source source, bool warns) {
   const std::lock_guard lock(planning_mutex_);
   if (planning_ && planning_->watches && planning_->may_be_dense && planning_->compressor != "none")
     throw Error(Code::InvalidState, "load: with TERSUM_PLAN=auto the first " +
                                         std::to_string(kWatchedSteps) +
                                         " steps are not compressed: load before them, or after");
-  now()->load(saved, source);
+  now()->load(saved, source, warns);
   if (planning_) planning_->may_be_dense = false;
 }
 
 ExchangeStatistics CurrentExchange::statistics() const {
-  const ExchangeStatistics latest = now()->statistics();
+  ExchangeStatistics all = now()->statistics();
   const std::lock_guard lock(mutex_);
-  ExchangeStatistics all = earlier_;
-  all.steps += latest.steps;
-  all.sent_bytes += latest.sent_bytes;
-  all.link_sent_bytes += latest.link_sent_bytes;
-  all.dense_bytes += latest.dense_bytes;
-  all.slices += latest.slices;
-  all.overdrawn_slices += latest.overdrawn_slices;
-  return all;
+  return all += earlier_;
 }
 
 }  // namespace tersum

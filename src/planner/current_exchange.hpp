@@ -30,7 +30,8 @@ class CurrentExchange {
 
   // As ExchangeState has them.
   Work submit(std::span<const Submission> bucket, Stream stream);
-  void load(std::span<const std::span<const std::byte>> saved, ExchangeState::Source source);
+  void load(std::span<const std::span<const std::byte>> saved, ExchangeState::Source source,
+            bool warns);
   ExchangeStatistics statistics() const;
   /// With the compressors that were asked for, also while dense steps are watched.
   bool has_state() const noexcept { return has_state_; }

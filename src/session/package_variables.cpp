@@ -38,7 +38,7 @@ constexpr auto kPackageRows = std::to_array<PackageRow>({
     {"TERSUM_TORCH_ALL_CALLS", PackageKind::Switch,
      "1: the backend tersum replaces NCCL and Gloo under the launcher"},
     {"TERSUM_CHECK_REPLICAS", PackageKind::Switch,
-     "0: under Horovod and JAX, replicas may differ when the second step begins"},
+     "0: under Horovod and JAX, replicas may differ after the first step"},
 });
 
 /// Returns whether `value` is `method`, alone or with the place of a rank's share.

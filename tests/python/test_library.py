@@ -34,7 +34,7 @@ class Headers(unittest.TestCase):
         for structure, name in ((_library.CallOptions, "call_options"), (_library.Gradient, "gradient"),
                                 (_library.ExchangeOptions, "exchange_options"),
                                 (_library.ExchangeStatistics, "exchange_statistics"),
-                                (_library.WaitingGradient, "waiting_gradient"),
+                                (_library.WaitingGradient, "waiting_gradient"), (_library.ExchangeProgress, "exchange_progress"),
                                 (_library.CheckpointInfo, "checkpoint_info"), (_library.Residual, "residual"),
                                 (_library.NamedTensor, "named_tensor"), (_library.NamedCall, "named_call"),
                                 (_library.Parameter, "parameter"), (_library.ParameterOptions, "parameter_options"),

@@ -183,7 +183,9 @@ class Demo final : public RoundsMethod {
       : RoundsMethod({.name = "demo",
                       .wire_id = wire_id::kDemo,
                       .bias = Bias::Contractive,
-                      .keeps_gradients = true},
+                      .keeps_gradients = true,
+                      .counts_ranks = true,
+                      .defines_update = true},
                      std::move(spec)),
         options_(options) {}
 

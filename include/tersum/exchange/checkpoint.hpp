@@ -1,6 +1,7 @@
-// Checkpoint: answers questions about what GradientExchange::save() gave.
+// What GradientExchange::save() gave: questions about it, and its way between the ranks.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -9,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "tersum/communicator.hpp"
 #include "tersum/error.hpp"
 
 namespace tersum {
@@ -73,5 +75,35 @@ class Checkpoint {
   struct Contents;
   std::shared_ptr<Contents> contents_;
 };
+
+/// Results of GradientExchange::save(), and what they lack.
+struct SavedStates {
+  std::vector<std::vector<std::byte>> saved = {};
+  /// Empty if nothing is.
+  std::string missing = {};
+  /// Of hand_out(): the rank whose states were chosen, or -1 if no rank has any.
+  int holder = -1;
+};
+
+/// How GradientExchange::fetch() gets the other ranks' states.
+struct FetchOptions {
+  /// The states are merged only if they would fill half of the host's memory.
+  bool is_exact = false;
+  /// The states are as after scale_residuals() with this factor.
+  double factor = 1;
+  /// How long rank 0 waits for a sign of life from a rank.
+  std::chrono::milliseconds silence{10'000};
+  /// How long it waits for all answers. 0: as long as they keep arriving.
+  std::chrono::milliseconds total{0};
+};
+
+/// Returns the states that this rank must load, so that each residual arrives once. `read` are those
+/// that it has read, if any, of any ranks of an earlier job. Blocks until all ranks have called it.
+SavedStates hand_out(const Communicator& communicator,
+                     std::span<const std::span<const std::byte>> read);
+
+/// Ends all fetching in this process. Call it before the process ends: the other ranks go on
+/// answering until rank 0 has done so too, but at most for `linger`.
+void finish_fetching(std::chrono::milliseconds linger);
 
 }  // namespace tersum

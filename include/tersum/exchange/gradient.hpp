@@ -3,6 +3,8 @@
 
 #include <cstddef>
 #include <optional>
+#include <ranges>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -32,6 +34,39 @@ struct Gradient {
   /// The tensor's sizes, {rows, columns} of a matrix, for compressors that look at them, as powersgd
   /// does. Empty: a vector of `count` elements.
   std::vector<std::size_t> shape = {};
+  /// A compressor with momentum m returns the velocity v' = m v + g. With this the result is
+  /// v' - m v, from which SGD with the same momentum computes v' again. It takes two copies of v.
+  bool undoes_momentum = false;
+};
+
+/// A view of elements that knows their type and number. Any span, vector or array of a type of
+/// kDTypeOf converts to it.
+struct Elements {
+  static constexpr std::size_t kUnknown = ~std::size_t{0};
+
+  void* data;
+  /// kUnknown if only a pointer was given.
+  std::size_t count;
+  DType dtype;
+
+  template <class T>
+  explicit Elements(T* first, std::size_t number = kUnknown) noexcept
+      : data(first), count(number), dtype(kDTypeOf<T>) {
+    static_assert(kDTypeOf<T> != DType{0xff}, "these are no elements of tensors: see kDTypeOf");
+  }
+  /// A temporary that owns its elements does not convert: they are used after the call.
+  template <class Range>
+  requires std::ranges::borrowed_range<Range> && requires(Range& range) { std::span(range); }
+  Elements(Range&& range) noexcept  // NOLINT: meant to convert
+      : Elements(std::span(range).data(), std::span(range).size()) {}
+};
+
+/// One gradient of a bucket that is handed over.
+struct Submission {
+  /// Index in the constructor's list.
+  std::size_t gradient = 0;
+  /// Its elements, as they were registered.
+  void* data = nullptr;
 };
 
 /// Describes a gradient whose payloads wait in host memory. See GradientExchange::set_aside().

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import math
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from .. import _library
@@ -107,6 +107,7 @@ class ElasticJob:
         compressor: str = "",
         rules: str = "",
         on_device: bool = False,
+        undone: Container[str] = (),
     ) -> int:
         """Declares gradients that are averaged together, and returns their exchange number, from 0.
 
@@ -117,6 +118,7 @@ class ElasticJob:
             in host memory.
         compressor, rules: if empty, TERSUM_COMPRESSOR and TERSUM_COMPRESSOR_RULES apply.
         on_device: whether all other gradients are on the current GPU.
+        undone: the gradients whose results are gradients, even if their compressors have momentum.
         """
         described = (_library.Gradient * len(gradients))()
         for position, (name, (shape, dtype)) in enumerate(gradients.items()):
@@ -125,6 +127,7 @@ class ElasticJob:
             one.shape, one.dimensions = (ctypes.c_size_t * len(shape))(*shape), len(shape)
             one.compressor = b"none" if name.startswith("(") else None
             one.on_device = on_device and not name.startswith("(")
+            one.undoes_momentum = name in undone
         options = _library.ExchangeOptions(
             size=ctypes.sizeof(_library.ExchangeOptions),
             compressor=compressor.encode() or None,

@@ -18,11 +18,12 @@ class GradientExchange:
     op: "average" or "sum".
     momentum: the optimizer's, which compressors with error feedback take over: see momentum().
     in_place: True skips the second copy of the gradients, which is faster. One whose exchange fails then holds anything.
+    by_host: the ranks of a host add their gradients up first, and share their residuals. With False each keeps its own.
 
     In each step submit() every gradient once, in any order, wait() for each where it is needed, then commit()."""
 
     def __init__(self, communicator, gradients, compressor=None, rules=None, op="average",
-                 momentum=0.0, in_place=False):
+                 momentum=0.0, in_place=False, by_host=True):
         self._handle = None
         arrays = {name: view(array, name) for name, array in gradients.items()}
         self._gradients = {name: (i, array.count, array.dtype) for i, (name, array) in enumerate(arrays.items())}
@@ -33,7 +34,7 @@ class GradientExchange:
         text = "; ".join(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())
         options = ExchangeOptions(size=ctypes.sizeof(ExchangeOptions), compressor=(compressor or "").encode() or None,
                                   compressor_rules=text.encode() or None, op=choose("op", op, OPERATORS),
-                                  momentum=momentum, in_place=bool(in_place))
+                                  momentum=momentum, in_place=bool(in_place), residuals_by_host=bool(by_host))
         handle = ctypes.c_void_p()
         call("exchange_create", communicator.handle, described, len(described), ctypes.byref(options),
              ctypes.byref(handle))
@@ -77,14 +78,14 @@ class GradientExchange:
     def load(self, state):
         """Restores what save() gave on the same rank.
 
-        If an earlier release saved it and the ranks lie differently on the hosts, the reason may be "SharedResiduals"."""
+        Call it on all ranks, unless the exchange and its ranks are just as they were."""
         call("exchange_load", self._handle, state, len(state))
 
     def take_over(self, state):
         """The same where ranks come and go: this process had another rank, or there were others. Before the first step.
 
-        It refuses residuals that the ranks of a host share, with the reason "SharedResiduals"."""
-        call("exchange_take_over", self._handle, state, len(state))
+        With `by_host` all ranks call it, and a newcomer passes None."""
+        call("exchange_take_over", self._handle, state, len(state or b""))
 
     def momentum(self, name):
         """What the gradient's compressor applies. If it is not 0, the optimizer must not apply its own."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from .._arrays import view
@@ -32,6 +32,13 @@ class About(NamedTuple):
 def copy_of(address: int, length: int) -> bytearray:
     """Returns a copy of `length` bytes of host memory at `address`."""
     return bytearray((ctypes.c_char * length).from_address(address))
+
+
+def table_of(saved: Sequence[Saved]) -> tuple[Any, Any, int]:
+    """Returns the addresses, the sizes and the number of these states, for a call of C."""
+    views = [view(one, "a saved exchange") for one in saved]
+    data = (ctypes.c_void_p * len(views))(*(one.pointer for one in views))
+    return data, (ctypes.c_size_t * len(views))(*(one.count for one in views)), len(views)
 
 
 @contextlib.contextmanager

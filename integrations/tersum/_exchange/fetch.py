@@ -17,16 +17,14 @@ from typing import Any, NamedTuple
 
 from .._arrays import view
 from .._communicator import Communicator
-from .._library import DTYPES, Error, call, destructor, get
-from .checkpoint import Saved, copy_of
+from .._library import Error, call, destructor, get
+from .checkpoint import Saved, copy_of, table_of
+from .plan import WIDTHS
 
 SILENCE = 10.0  # seconds without a message, after which rank 0 gives up on a rank
 LINGER = 60.0  # seconds that a rank stays in case rank 0 writes a last checkpoint
 
 _Read = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p)
-_WIDTHS = {  # the bytes of an element, by its code
-    code: int("".join(filter(str.isdigit, name)) or 8) // 8 for name, code in DTYPES.items()
-}
 _limits: list[float] = []  # from hurry()
 _answering: list[Fetcher] = []  # The library may still call their read().
 
@@ -92,11 +90,8 @@ def hand_out(communicator: Communicator, saved: Sequence[Saved]) -> HandedOut:
 
     Raises InvalidArgument on all ranks if a state is damaged.
     """
-    views = [view(one, "a saved exchange") for one in saved]
-    data = (ctypes.c_void_p * len(views))(*(one.pointer for one in views))
-    sizes = (ctypes.c_size_t * len(views))(*(one.count for one in views))
     holder = ctypes.c_int()
-    arguments = communicator.handle, data, sizes, len(views), ctypes.byref(holder)
+    arguments = communicator.handle, *table_of(saved), ctypes.byref(holder)
     own, missing = states_from("hand_out", *arguments)
     return HandedOut(own, holder.value, missing)
 
@@ -108,7 +103,7 @@ def _reply(read: Callable[[int], Any], _: Any, question: int, reply: int) -> Non
         if isinstance(answer, str):
             raise Missing(answer)
         data = view(answer, "the answer")
-        call("reply_set", reply, data.pointer, data.count * _WIDTHS[data.dtype])
+        call("reply_set", reply, data.pointer, data.count * WIDTHS[data.dtype])
     except Exception as error:
         call("reply_refuse", reply, str(error).encode())
 

@@ -1,6 +1,6 @@
 """Wraps the gradient exchange that PyTorch, DeMo, Horovod and JAX share.
 
-tersum/c_exchange.h describes each call of the library.
+The library owns all state. tersum/c_exchange.h and tersum/exchange/c_state.h describe its calls.
 """
 
 from __future__ import annotations
@@ -8,14 +8,15 @@ from __future__ import annotations
 import ctypes
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from .._arrays import Array, view
 from .._communicator import LEGACY_STREAM, Communicator
 from .._library import (
     OPERATORS,
     ExchangeOptions,
+    ExchangeProgress,
     ExchangeStatistics,
     Gradient,
     InvalidArgument,
@@ -28,46 +29,11 @@ from .._library import (
 from .._unused import note_exchange
 from .._work import Work
 from . import fetch as _fetch
-from .checkpoint import Saved, about, copy_of
+from .checkpoint import Saved, about, table_of
+from .plan import Options, Planned, described, read_velocities, write_velocities
 from .sizes import Slices, slices_of
 
-
-class Planned(NamedTuple):
-    """Describes one gradient of a plan, which is the list of gradients that an exchange handles."""
-
-    name: str
-    shape: tuple[int, ...]
-    dtype: int  # a code from DTYPES
-    position: int  # its place in the order of the forward pass
-    on_device: bool = False
-    owner: int = -1  # the only rank that gets the result; with -1 all ranks get it
-    compressor: str = ""  # overrides all options and settings
-
-
-class Options(NamedTuple):
-    """Holds the options of a gradient exchange. For an empty string the TERSUM_* settings apply."""
-
-    compressor: str = ""
-    rules: str = ""  # in the format of TERSUM_COMPRESSOR_RULES
-    sums: bool = False
-    momentum: float = 0.0
-    by_host: bool = False  # the ranks of a host share their residuals
-    # Adjacent gradients are fused up to this size. With 0 the settings decide.
-    bucket_bytes: int = 0
-    relay_sums: bool = False  # the other hosts add a gradient up for its owner
-    sums_on_gpus: bool = False  # on one host, the GPUs add it up for its owner
-    payloads_wait: bool = False  # in host memory, if the plan allows that; see set_aside()
-    slice_bytes: int = 0  # With 0 the settings decide, also on the credit.
-    credit_bytes: int = 0
-    is_probe: bool = False  # Its rounds are no training steps.
-    fetchable: bool = False  # Rank 0 can get all ranks' state by fetch().
-
-
-def described(one: Planned) -> Gradient:
-    """Converts a gradient's description to the struct of the C interface."""
-    kind = math.prod(one.shape), one.dtype, one.position, one.compressor.encode() or None
-    shape = (ctypes.c_size_t * len(one.shape))(*one.shape)
-    return Gradient(one.name.encode(), *kind, one.on_device, one.owner + 1, shape, len(shape))
+__all__ = ["KeptExchange", "Options", "Planned"]
 
 
 class KeptExchange:
@@ -78,53 +44,58 @@ class KeptExchange:
     compressors' state commit the current step first.
     """
 
-    _handle: Any = None
-    holds_step = False  # While it is set, a save leaves the current step out, and open.
+    _made: Any = None
+    _holds_step = _keeps_copy = False
     _submitting: Mapping[int, Array] | None = None
+    is_unapplied: Callable[[], bool] = bool  # whether a checkpoint is to leave the last step out
 
     def __init__(self) -> None:
-        """Starts without gradients or a library object. replan() provides both."""
+        """Starts without gradients. replan() provides them."""
         self.gradients: list[Planned] = []
-        # Saved states for restore(). They are kept until the next step, in case of another plan.
-        self.waiting: list[Saved] = []
-        self._factor = 1.0  # The residuals have been scaled by this since `waiting` was set.
-        self._rank_and_size = (0, 0)
-        self._has_run = self.payloads_wait = False
-        self._old_counts: Counter[str] = Counter()
+        self.payloads_wait = False
+
+    @property
+    def _handle(self) -> Any:
+        """The library's exchange, made at its first use so that an unused object can be copied."""
+        if self._made is None:
+            handle = ctypes.c_void_p()
+            call("exchange_create_empty", ctypes.byref(handle))
+            self._made = handle
+        return self._made
+
+    def _progress(self) -> ExchangeProgress:
+        """Returns where the library's exchange stands."""
+        now = ExchangeProgress(size=ctypes.sizeof(ExchangeProgress))
+        if self._made:
+            call("exchange_get_progress", self._made, ctypes.byref(now))
+        return now
 
     # ---- plans ----
 
     def release(self) -> None:
-        """Frees the library's exchange, and keeps its residuals in host memory for restore().
+        """Commits the current step, frees the plan, and keeps its state for restore().
 
-        Saving commits the current step first. It saves nothing if the exchange is unused, or if
-        states already await restore(). If rank 0 may fetch, it waits until rank 0 has come here.
+        If rank 0 may fetch, it waits until rank 0 has come here.
         """
-        if self._has_run and not self.waiting:
-            self.waiting, self._factor = [self.save_plan()], 1.0
-        if self._handle:
-            call("exchange_withdraw_state", self._handle, _fetch.linger_milliseconds())
-        self.close()
+        if self.gradients:
+            call("exchange_release", self._handle, _fetch.linger_milliseconds())
+            self.gradients = []
 
     def close(self) -> None:
-        """Frees the library's exchange without saving its residuals. The counters are kept.
-
-        It returns once the library no longer uses the gradients that were in flight.
-        """
-        self._old_counts = self.counters()
-        handle, self._handle, self.gradients, self._has_run = self._handle, None, [], False
-        call("exchange_destroy", handle)
+        """Frees the plan with its state, and returns once no gradient is in flight."""
+        if self.gradients:
+            self.gradients = []
+            call("exchange_close", self._handle)
 
     def replan(
         self, communicator: Communicator, gradients: Sequence[Planned], options: Options
     ) -> None:
-        """Replaces the library's exchange by one for `gradients`, or by none if that is empty.
+        """Replaces the plan by one for `gradients`, or by none if that is empty.
 
-        The old residuals are saved, but reach the new exchange only through restore(). This call is
-        collective and blocks, unless `gradients` is empty. Gradients on a GPU must be on the
-        current one.
+        The old state reaches the new plan only through restore(). This call is collective and
+        blocks, unless `gradients` is empty. Gradients on a GPU must be on the current one.
         """
-        self.release()  # the residuals of two plans may not fit on the GPU together
+        self.release()
         if not gradients:
             return
         table = (Gradient * len(gradients))(*map(described, gradients))
@@ -143,36 +114,34 @@ class KeptExchange:
             sums_on_gpus=options.sums_on_gpus,
             is_probe=options.is_probe,
         )
-        handle = ctypes.c_void_p()
-        arguments = table, len(table), ctypes.byref(chosen), ctypes.byref(handle)
-        call("exchange_create", communicator.handle, *arguments)
-        self._handle, self.gradients = handle, list(gradients)
+        handle, arguments = self._handle, (table, len(table), ctypes.byref(chosen))
+        call("exchange_replan", handle, communicator.handle, *arguments)
+        self.gradients = list(gradients)
         self.payloads_wait = options.payloads_wait and bool(
             get("exchange_let_payloads_wait", handle, ctypes.c_int)
         )
-        self._rank_and_size = communicator.rank, communicator.size
         if options.fetchable:
             self.offer_state()
         note_exchange(options.compressor, options.rules)
 
+    @property
+    def waiting(self) -> list[Saved]:
+        """Copies of the saved states that restore() loads. They stay until the next submit()."""
+        return _fetch.states_from("exchange_get_kept", self._made).saved if self._made else []
+
+    @waiting.setter
+    def waiting(self, saved: Sequence[Saved]) -> None:
+        call("exchange_keep", self._handle, *table_of(saved))
+
     def restore(self, takes_over: bool = False) -> None:
-        """Loads the states that replan() or release() saved, or load() got, into the new plan.
-
-        Any scale_residuals() since then is applied again. It does nothing without such states or
-        without a plan. Like load(), it may be collective.
-
-        takes_over: whether to accept this process's own state whatever its rank and world size
-            were. The steps then count from 0.
-        """
-        if self.waiting and self._handle:
-            factor = self._factor
-            self.load(self.waiting, takes_over)
-            if factor != 1:
-                self.scale_residuals(factor)
+        """Gives the plan the state that release(), replan() or load() has kept, as load() does."""
+        if self.gradients:
+            call("exchange_restore", self._handle, takes_over)
 
     def forget(self) -> None:
         """Discards the states kept for restore(), so the next plan starts without residuals."""
-        self.waiting, self._has_run = [], False
+        if self._made:
+            call("exchange_forget", self._made)
 
     @property
     def has_state(self) -> bool:
@@ -181,12 +150,12 @@ class KeptExchange:
         It can be True even with compressors that keep no residuals, since the step number is state
         too. is_stateful tells whether they keep any.
         """
-        return self._has_run or bool(self.waiting)
+        return bool(self._progress().was_used)
 
     @property
     def is_stateful(self) -> bool:
         """Whether a compressor of the plan keeps state between steps, such as residuals."""
-        return bool(self._handle and get("exchange_has_state", self._handle, ctypes.c_int))
+        return bool(self.gradients and get("exchange_has_state", self._handle, ctypes.c_int))
 
     def momenta(self) -> dict[str, float]:
         """Returns the momentum that each gradient's compressor applies, by gradient name."""
@@ -211,11 +180,9 @@ class KeptExchange:
     def counters(self) -> Counter[str]:
         """Returns this rank's counters, such as steps and sent_bytes, summed over all plans."""
         now = ExchangeStatistics(size=ctypes.sizeof(ExchangeStatistics))
-        if self._handle:
-            call("exchange_get_statistics", self._handle, ctypes.byref(now))
-        return self._old_counts + Counter(
-            {one[0]: getattr(now, one[0]) for one in now._fields_[1:]}
-        )
+        if self._made:
+            call("exchange_get_statistics", self._made, ctypes.byref(now))
+        return +Counter({one[0]: getattr(now, one[0]) for one in now._fields_[1:]})
 
     # ---- a step ----
 
@@ -239,7 +206,7 @@ class KeptExchange:
         self._submitting = bucket  # a signal handler may raise before a Work holds the arrays
         call("exchange_submit_bucket", self._handle, *arguments)
         work = Work(handle, None, list(bucket.values()))
-        self.waiting, self._has_run, self._submitting = [], True, None
+        self._submitting = None
         return work
 
     def skip_rest(self) -> None:
@@ -249,6 +216,11 @@ class KeptExchange:
         step fails with Mismatch.
         """
         call("exchange_skip_rest", self._handle)
+
+    def hold_deadlines(self, is_held: bool) -> None:
+        """Keeps gradients that are sent on a guess from timing out, while `is_held`. Any thread."""
+        if self.gradients:
+            call("exchange_hold_deadlines", self._handle, is_held)
 
     def set_aside(self, index: int) -> Work:
         """Returns a Work that ends when the library no longer uses a submitted gradient's memory.
@@ -287,6 +259,98 @@ class KeptExchange:
         """Discards the current step and restores the earlier residuals. Call it on all ranks."""
         call("exchange_rollback", self._handle)
 
+    # ---- steps whose results the program may throw away ----
+
+    def mark(self) -> None:
+        """Notes that the program has used the results of all steps so far."""
+        if self._made:
+            call("exchange_mark", self._made)
+
+    @property
+    def unapplied(self) -> int:
+        """The number of steps since mark()."""
+        return int(self._progress().unapplied)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the last step has all its gradients, and is not committed yet."""
+        return bool(self._progress().is_open)
+
+    @property
+    def can_roll_back(self) -> bool:
+        """Whether rollback() would return to the state at mark()."""
+        now = self._progress()
+        return bool(now.is_open and now.unapplied == 1)
+
+    @property
+    def keeps_copy(self) -> bool:
+        """Whether a commit first copies the state at mark() to host memory, for load_copy()."""
+        return self._keeps_copy
+
+    @keeps_copy.setter
+    def keeps_copy(self, is_on: bool) -> None:
+        if is_on != self._keeps_copy:
+            call("exchange_keep_copy", self._handle, is_on)
+            self._keeps_copy = is_on
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether load_copy() is possible."""
+        return bool(self._progress().has_copy)
+
+    def load_copy(self) -> None:
+        """Returns to the state at mark(). It may be collective, as load() is."""
+        call("exchange_load_copy", self._handle)
+
+    @property
+    def holds_step(self) -> bool:
+        """Whether a save leaves the last step out, and open: if set, or if is_unapplied()."""
+        now = self._progress()
+        return self._holds_step or bool(now.is_open and now.unapplied and self.is_unapplied())
+
+    @holds_step.setter
+    def holds_step(self, is_on: bool) -> None:
+        self._holds_step = is_on
+
+    # ---- going on without state ----
+
+    def _describe_state(self) -> tuple[bool, bool]:
+        """Returns `remembers` and `can_drop_state`."""
+        answers = ctypes.c_int(), ctypes.c_int()
+        call("exchange_describe_state", self._handle, *map(ctypes.byref, answers))
+        return bool(answers[0]), bool(answers[1])
+
+    @property
+    def remembers(self) -> bool:
+        """Whether a compressor keeps values between steps, so that each result must count once."""
+        return self._describe_state()[0]
+
+    @property
+    def can_drop_state(self) -> bool:
+        """Whether no compressor's state defines the update, as that of dgc or demo does."""
+        return self._describe_state()[1]
+
+    def drop_state(self) -> list[dict[str, bytearray]]:
+        """Commits, and goes on without state, in this plan and all later ones. Collective.
+
+        It returns what to add to the gradients of each of the next applied updates, in fp32 and by
+        name. That has the present loss scale. Gradients on a GPU must be on the current one.
+        """
+        call("exchange_drop_state", self._handle)
+        updates: list[dict[str, bytearray]] = []
+        asked = dict(enumerate(self.gradients))
+        while found := {i: values for i in asked if (values := self._take_owed(i))}:
+            updates.append({self.gradients[i].name: values for i, values in found.items()})
+            asked = {index: asked[index] for index in found}
+        return updates
+
+    def _take_owed(self, index: int) -> bytearray | None:
+        """Returns the next addend to a gradient after drop_state(), if there is one."""
+        values = bytearray(4 * math.prod(self.gradients[index].shape))
+        arguments = index, view(values, "values").pointer
+        is_owed = values and get("exchange_take_owed", self._handle, ctypes.c_int, *arguments)
+        return values if is_owed else None
+
     # ---- state ----
 
     def _between_steps(self, name: str, *arguments: Any) -> None:
@@ -294,44 +358,54 @@ class KeptExchange:
         self.commit()
         call(name, self._handle, *arguments)
 
+    def _saved_by(self, name: str) -> bytearray:
+        """Returns the bytes that tersum_`name`() writes."""
+        size = ctypes.c_size_t()
+        call(name, self._handle, None, 0, ctypes.byref(size))
+        own = bytearray(size.value)
+        call(name, self._handle, view(own, "bytes").pointer, size, ctypes.byref(size))
+        return own
+
     def save(self) -> bytearray:
         """Returns this rank's residuals and step number as bytes, of the same size in each step.
 
         It commits the current step first. If a state of this rank and world size was loaded or kept
         for restore(), and nothing was submitted or scaled since, it returns a copy of that instead.
         """
-        # Return loaded bytes unchanged if possible, since a provisional plan merges some residuals.
-        for saved in self.waiting:
-            if self._factor == 1 and about(saved)[:2] == self._rank_and_size:
-                data = view(saved, "a saved exchange")
-                return copy_of(data.pointer, data.count)
-        return self.save_plan()
-
-    def save_plan(self) -> bytearray:
-        """Commits the current step, and returns the library's residuals and step number as bytes.
-
-        Unlike save(), it ignores the states that were loaded or kept for restore().
-        """
         if self.holds_step:
             return self.save_committed()
-        size = ctypes.c_size_t()
-        self._between_steps("exchange_save", None, 0, ctypes.byref(size))
-        own = bytearray(size.value)
-        self._between_steps("exchange_save", view(own, "bytes").pointer, size, ctypes.byref(size))
-        return own
+        if self.gradients:
+            self.commit()
+        return self._saved_by("exchange_save")
 
     def save_committed(self) -> bytearray:
         """Waits for the current step, leaves it open, and returns the state from before it."""
-        size = ctypes.c_size_t()
-        call("exchange_save_committed", self._handle, None, 0, ctypes.byref(size))
-        own = bytearray(size.value)
-        pointer = view(own, "bytes").pointer
-        call("exchange_save_committed", self._handle, pointer, size, ctypes.byref(size))
-        return own
+        return self._saved_by("exchange_save_committed")
+
+    def with_velocity(self) -> dict[str, Planned]:
+        """Returns the gradients whose compressors' momentum the library undoes, by name."""
+        momenta = self.momenta()
+        return {g.name: g for g in self.gradients if g.undoes_momentum and momenta[g.name]}
+
+    def velocities(self, commits: bool = True) -> dict[str, bytearray]:
+        """Returns copies of their velocities in their own dtypes, which are equal on all ranks.
+
+        They go with the result of save(), or unless `commits` with that of save_committed().
+        """
+        found = self.with_velocity()
+        if found and commits and not self.holds_step:
+            self.commit()
+        return read_velocities(self.gradients, found, "exchange", self._handle) if found else {}
+
+    def set_velocities(self, given: Mapping[str, Array]) -> None:
+        """Commits, and overwrites the velocities by arrays in host memory. Others become zero."""
+        if found := self.with_velocity():
+            self.commit()
+            write_velocities(self.gradients, found, given, "exchange", self._handle)
 
     def offer_state(self) -> None:
         """Does for the present plan what the option `fetchable` does. It may be collective."""
-        if self._handle:
+        if self.gradients:
             call("exchange_offer_state", self._handle)
         if self.is_stateful:
             _fetch.finish_at_exit()
@@ -357,21 +431,21 @@ class KeptExchange:
         saved: this rank's own state alone, or the states of all ranks of a job of any size. They
             are kept until the next submit(), so that restore() can load them into another plan.
         takes_over: whether saved[0] is this process's own state, from whatever rank and world size.
-            It is then not kept, and the steps count from 0. Use it only before the first step.
+            It is then not kept, and the steps count from 0. Use it only before the first step. A
+            rank without a state passes [].
 
-        It is collective if the ranks of a host share their residuals: with the option by_host, or
-        with several GPUs on each of several hosts. Raises InvalidArgument if the bytes do not fit.
+        It is collective if the ranks of a host share their residuals. Velocities become zero, and
+        the loss scale unknown. Raises InvalidArgument if the bytes do not fit.
         """
-        views = [view(one, "a saved exchange") for one in saved]
-        data = (ctypes.c_void_p * len(views))(*(one.pointer for one in views))
-        sizes = (ctypes.c_size_t * len(views))(*(one.count for one in views))
+        self.mark()
+        data, sizes, count = table_of(saved or [b""] if takes_over else saved)
         if takes_over:
-            self._between_steps("exchange_take_over", data[0], sizes[0])
-        elif len(saved) == 1 and about(saved[0]).size > 1:
+            return self._between_steps("exchange_take_over", data[0], sizes[0])
+        if count == 1 and about(saved[0]).size > 1:
             self._between_steps("exchange_load", data[0], sizes[0])
         else:
-            self._between_steps("exchange_load_all", data, sizes, len(views))
-        self.waiting, self._has_run, self._factor = [] if takes_over else list(saved), True, 1.0
+            self._between_steps("exchange_load_all", data, sizes, count)
+        self.waiting = saved
 
     def set_residuals(self, residuals: Mapping[str, Array]) -> None:
         """Sets this rank's residuals to fp32 arrays in host memory, by gradient name.
@@ -379,19 +453,29 @@ class KeptExchange:
         Those of other gradients become zero. It commits the current step first, and drops the
         states kept for restore(). It is collective if the ranks of a host share their residuals.
         """
+        self.mark()
         given = [Residual(name.encode(), one.pointer, one.count) for name, one in residuals.items()]
         self._between_steps("exchange_set_residuals", (Residual * len(given))(*given), len(given))
-        self.waiting, self._has_run = [], True
 
     def scale_residuals(self, factor: float) -> None:
-        """Commits the current step, and multiplies the residuals by the positive `factor`.
+        """Commits the current step, and multiplies residuals and velocities by `factor` > 0.
 
-        Call it on all ranks when the scale of the gradients changes. Without a plan it does
-        nothing.
+        Call it on all ranks. Without a plan it does nothing.
         """
-        if self._handle:
+        if self.gradients:
             self._between_steps("exchange_scale_residuals", factor)
-            self._has_run, self._factor = True, self._factor * factor
+
+    @property
+    def loss_scale(self) -> float | None:
+        """The loss scale that the state has. It is None until it is reported, and after load()."""
+        return float(self._progress().loss_scale) or None
+
+    def set_loss_scale(self, scale: float) -> None:
+        """Reports the scale of the gradients that follow, on all ranks, before a step's submit().
+
+        If it has changed, the library commits the current step, and rescales all state.
+        """
+        call("exchange_set_loss_scale", self._handle, scale)
 
     def set_step(self, step: int) -> None:
         """Commits the current step, and sets the number of the next. Use the same on all ranks.
@@ -405,8 +489,9 @@ class KeptExchange:
 
         It commits the current step first, and then counts steps from 0. Call it on all ranks.
         """
-        if self._handle:
+        self.mark()
+        if self.gradients:
             self._between_steps("exchange_reset")
         self.forget()
 
-    __del__ = destructor("exchange_destroy")
+    __del__ = destructor("exchange_destroy", "_made")

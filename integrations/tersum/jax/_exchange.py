@@ -13,7 +13,6 @@ from .._communicator import Communicator
 from .._exchange.checkpoint import about
 from .._exchange.kept import KeptExchange, Options, Planned
 from .._exchange.layouts import planned_shape
-from .._exchange.velocities import Velocities
 from .._library import DTYPES, InvalidArgument
 from .._work import Work
 from .._xla.buffers import Buffer, memory
@@ -66,8 +65,7 @@ class Exchange:
                     f"be applied twice: pass momentum={applied:g} to both average_gradients() and "
                     "optax.sgd(), or momentum=0 if the optimizer has no momentum"
                 )
-        self._velocities = Velocities(kept.gradients, momenta if choice.momentum else {})
-        self.has_state = kept.is_stateful and about(kept.save_plan()).has_state
+        self.has_state = kept.is_stateful and about(kept.save_committed()).has_state
         self._copies: dict[int, Buffer] = {}  # of the gradients that outlast XLA's callback
         self._sent: dict[int, tuple[Buffer, Work]] = {}  # in this step
 
@@ -78,6 +76,7 @@ class Exchange:
             Planned(one.name, shape_of(one.shape), DTYPES[one.dtype], positions[i], self.on_device)
             for i, one in enumerate(self.leaves)
         ]
+        planned = [one._replace(undoes_momentum=bool(self._options.momentum)) for one in planned]
         self._kept.replan(self.world, planned, self._options)
 
     def _choose_plan(self, depths: Sequence[int]) -> None:
@@ -136,7 +135,6 @@ class Exchange:
                 (self._submit if is_in_place else self.offer)(index, gradient)
         for index, (result, work) in self._sent.items():
             work.wait()
-            self._velocities.subtract(self.leaves[index].name, result.array, result.stream)
             if result is not gradients[index]:
                 gradients[index].write(result)
         self._sent = {}
@@ -153,27 +151,24 @@ class Exchange:
     def commit(self) -> None:
         """Makes the last step final, so that the next starts from its residuals and velocities."""
         self._kept.commit()
-        self._velocities.commit()
 
     def rollback(self) -> None:
         """Discards the step, and restores the residuals from before it. Call it on all ranks."""
-        self._velocities.rollback()
         try:
             self._kept.rollback()
         finally:
             self._sent = {}
 
-    def _with_velocity(self) -> list[Leaf]:
-        return [leaf for leaf in self.leaves if leaf.name in self._velocities.planned]
-
     def velocities(self) -> dict[str, NDArray[Any]]:
         """Returns copies in fp32 of the compressors' committed momentum buffers, by leaf name."""
-        found = {}
-        for leaf in self._with_velocity():
-            values = np.empty(leaf.shape, jax.numpy.dtype(leaf.dtype))
-            self._velocities.get(leaf.name, memory(values))
-            found[leaf.name] = values.astype(np.float32, copy=False)
-        return found
+        saved = self._kept.velocities(commits=False)
+        return {
+            leaf.name: np.frombuffer(saved[leaf.name], jax.numpy.dtype(leaf.dtype))
+            .reshape(leaf.shape)
+            .astype(np.float32, copy=False)
+            for leaf in self.leaves
+            if leaf.name in saved
+        }
 
     def restore(self, velocities: Mapping[str, NDArray[Any]]) -> None:
         """Loads any residuals that were saved or left by an earlier Exchange, and `velocities`.
@@ -182,7 +177,9 @@ class Exchange:
         ignored. Raises ValueError if the residuals or a buffer do not fit the gradients.
         """
         self._kept.restore()
-        for leaf in self._with_velocity():
-            if leaf.name in velocities:
-                values = np.asarray(velocities[leaf.name], jax.numpy.dtype(leaf.dtype), order="C")
-                self._velocities.set(leaf.name, memory(values))
+        given = {
+            leaf.name: np.asarray(velocities[leaf.name], jax.numpy.dtype(leaf.dtype), order="C")
+            for leaf in self.leaves
+            if leaf.name in velocities
+        }
+        self._kept.set_velocities({name: memory(values) for name, values in given.items()})

@@ -20,7 +20,7 @@ class DevicePasses final : public ArrayPasses {
  public:
   DevicePasses() {
     gpu::load_kernels();
-    forget_overflow();
+    clear(overflow(), sizeof(std::uint32_t));
   }
 
   std::shared_ptr<std::byte> allocate(std::size_t bytes) override {
@@ -33,10 +33,7 @@ class DevicePasses final : public ArrayPasses {
   void subtract(const Values& result, double momentum, const std::byte* last, std::byte* next,
                 Stream stream) override {
     in_order(stream, [&] {
-      gpu::twins::find_nonfinite(stream, result.data, result.count, result.dtype, overflow());
-      if (last != nullptr)
-        gpu::subtract_momentum(stream, result.data, result.count, result.dtype, momentum, last,
-                               next);
+      gpu::subtract_momentum(stream, result.data, result.count, result.dtype, momentum, last, next);
     });
   }
 
@@ -49,17 +46,18 @@ class DevicePasses final : public ArrayPasses {
     in_order(own_, [&] { copy_in_stream(to, from, bytes, own_.view(), true); });
   }
 
-  void copy_after_overflow(const Values& to, const std::byte* from) override {
-    in_order(own_, [&] { gpu::copy_halves_if(own_, overflow(), to.data, from, to.bytes() / 2); });
+  void look(const Values& values, Stream stream) override {
+    in_order(stream, [&] {
+      gpu::twins::find_nonfinite(stream, values.data, values.count, values.dtype, overflow());
+    });
   }
 
-  bool has_overflow() override {
+  bool take_overflow() override {
     std::uint32_t found = 0;
     copy(&found, overflow(), sizeof(found));
+    if (found != 0) clear(overflow(), sizeof(found));
     return found != 0;
   }
-
-  void forget_overflow() override { clear(overflow(), sizeof(std::uint32_t)); }
 
  private:
   std::uint32_t* overflow() const { return overflow_.as<std::uint32_t>(); }

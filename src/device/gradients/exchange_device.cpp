@@ -232,16 +232,14 @@ SliceMemory ExchangeDevice::memory_of(const SliceJob& job) const {
   std::size_t bytes = job.count() * element_bytes(job.dtype);
   if (job.on_host) {
     memory = {};
-  } else if (job.has_rounds()) {
-    memory.held = gpu::BufferPool::lease_bytes(room_for_rounds(job).device) + values_bytes(job);
   } else if (goes_to_peers(job)) {
     memory.scratch = peers_->scratch_bytes(job);
   } else if (job.hosts == nullptr) {
-    memory = codec_memory(*this, job, group_->size(), group_->rank());
+    memory = memory_through_host(job, group_->size(), group_->rank());
   } else if (const SliceShares shares(job);
              job.hosts->hosts() > 1 && shares.own != nullptr && shares.own->count > 0) {
-    memory = codec_memory(*this, job_between_hosts(job, shares, nullptr), job.hosts->hosts(),
-                          job.hosts->host());
+    memory = memory_through_host(job_between_hosts(job, shares, nullptr), job.hosts->hosts(),
+                                 job.hosts->host());
     memory.held += gpu::BufferPool::lease_bytes(shares.own->count * sizeof(float));
     // Small shares leave room for as many slices again, which peers may start beyond the credit.
     bytes = std::max(bytes / 2, shares.own->count * element_bytes(job.dtype));
@@ -301,33 +299,42 @@ void ExchangeDevice::make_room_for_messages(std::span<const std::shared_ptr<cons
 /// The sizes of the pinned buffers that a slice takes.
 std::vector<std::size_t> ExchangeDevice::pinned_of(const SliceJob& job) const {
   if (job.on_host) return {message_bytes(job, group_->size(), group_->rank())};
-  if (job.has_rounds()) return {room_for_rounds(job).host};
   if (goes_to_peers(job)) return {};
-  if (job.hosts == nullptr) return {codec_pinned(*this, job, group_->size(), group_->rank())};
+  if (job.hosts == nullptr) return {pinned_through_host(job, group_->size(), group_->rank())};
   const SliceShares shares(job);
   std::vector<std::size_t> sizes;
   if (!outbox_) sizes.push_back(pinned_inside_host(job, shares));
   if (const int hosts = job.hosts->hosts(); hosts > 1 && shares.own && shares.own->count > 0) {
     const SliceJob between = job_between_hosts(job, shares, nullptr);
-    sizes.push_back(codec_pinned(*this, between, hosts, job.hosts->host()));
+    sizes.push_back(pinned_through_host(between, hosts, job.hosts->host()));
   }
   return sizes;
 }
 
-gpu::twins::RoomSize ExchangeDevice::room_for_rounds(const SliceJob& job) const {
+SliceMemory ExchangeDevice::memory_through_host(const SliceJob& job, int ranks, int rank) const {
+  if (!job.has_rounds()) return codec_memory(*this, job, ranks, rank);
+  return {.held =
+              gpu::BufferPool::lease_bytes(room_for_rounds(job, ranks).device) + values_bytes(job)};
+}
+
+std::size_t ExchangeDevice::pinned_through_host(const SliceJob& job, int ranks, int rank) const {
+  return job.has_rounds() ? room_for_rounds(job, ranks).host : codec_pinned(*this, job, ranks, rank);
+}
+
+gpu::twins::RoomSize ExchangeDevice::room_for_rounds(const SliceJob& job, int ranks) const {
   gpu::twins::RoomSize all{16, 16};  // never nothing
   for (const SlicePart& part : job.parts) {
-    const auto [device, host] = twins_.at(job.compressor.get())->room(part.shape, group_->size());
+    const auto [device, host] = twins_.at(job.compressor.get())->room(part.shape, ranks);
     all = {all.device + device, all.host + host};
   }
   return all;
 }
 
-/// Rounds go through host memory, between all ranks, wherever these are.
+/// Rounds go through host memory, wherever the ranks are.
 Task<> ExchangeDevice::exchange_in_rounds(Operation& op, const SliceJob& job) {
   op.set_stage(Stage::Granted, "compressing");
   const gpu::twins::RoundsTwin& twin = *twins_.at(job.compressor.get());
-  const gpu::twins::RoomSize all = room_for_rounds(job);
+  const gpu::twins::RoomSize all = room_for_rounds(job, op.size());
   DeviceSlice slice(*this, op, job);
   PinnedLease pinned;
   std::vector<Rounds> methods;
@@ -386,19 +393,21 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
     if (is_done) co_return;
     op.begin_phase();  // Another library has come to some rank's GPU, so all send messages.
   }
-  if (job.has_rounds()) {
-    Task<> exchange = exchange_in_rounds(op, job);
-    co_await exchange;
-  } else if (job.hosts != nullptr) {
+  if (job.hosts != nullptr) {
     const SliceShares shares(job);
     const std::unique_ptr<InsideHost> inside = inside_host(*this, op, job, shares);
     Task<> exchange = exchange_by_host(op, job, shares, *inside);
     co_await exchange;
   } else {
-    const std::unique_ptr<SliceCodec> codec = make_device_codec(*this, op, job);
-    Task<> exchange = exchange_messages(op, job, *codec);
+    Task<> exchange = exchange_through_host(op, job);
     co_await exchange;
   }
+}
+
+Task<> ExchangeDevice::exchange_through_host(Operation& op, const SliceJob& job) {
+  const auto codec = job.has_rounds() ? nullptr : make_device_codec(*this, op, job);
+  Task<> exchange = codec ? exchange_messages(op, job, *codec) : exchange_in_rounds(op, job);
+  co_await exchange;
 }
 
 std::unique_ptr<SliceCodec> ExchangeDevice::codec(Operation& op, const SliceJob& job) {
@@ -435,6 +444,11 @@ Task<bool> ExchangeDevice::copy(Operation& op, void* to, const void* from, std::
   if (!look || *found == 0) co_return true;
   *found = 0;
   co_return false;
+}
+
+Stream ExchangeDevice::copy_stream() {
+  const gpu::DeviceGuard guard(device_);
+  return {shared_->stream(0).get()};
 }
 
 std::unique_ptr<DeviceGradients> open_device_gradients(Session& session,

@@ -46,6 +46,10 @@ class ExchangeDevice final : public DeviceGradients {
   void recover() override;
   Task<bool> copy(Operation& op, void* to, const void* from, std::size_t count, DType dtype,
                   bool look) override;
+  Stream copy_stream() override;
+
+  /// Exchanges a slice by messages in host memory, among the operation's ranks. [engine]
+  Task<> exchange_through_host(Operation& op, const SliceJob& job);
 
   int device() const noexcept { return device_; }
   Engine& engine() const noexcept { return engine_; }
@@ -70,7 +74,10 @@ class ExchangeDevice final : public DeviceGradients {
                               std::size_t credit_bytes);
   SliceMemory memory_of(const SliceJob& job) const;
   std::vector<std::size_t> pinned_of(const SliceJob& job) const;
-  gpu::twins::RoomSize room_for_rounds(const SliceJob& job) const;
+  /// What exchange_through_host() takes, as rank `rank` of `ranks`.
+  SliceMemory memory_through_host(const SliceJob& job, int ranks, int rank) const;
+  std::size_t pinned_through_host(const SliceJob& job, int ranks, int rank) const;
+  gpu::twins::RoomSize room_for_rounds(const SliceJob& job, int ranks) const;
   Task<> exchange_in_rounds(Operation& op, const SliceJob& job);
 
   Session& session_;

@@ -67,8 +67,8 @@ class InsideHostGpus final : public InsideHost {
   Task<const float*> reduce() override;
   void free_sums() override { sums_ = {}; }
   Task<> spread() override;
-  std::unique_ptr<SliceCodec> codec(const SliceJob& job) override {
-    return make_device_codec(device_, op_, job);
+  Task<> exchange(const SliceJob& between) override {
+    return device_.exchange_through_host(op_, between);
   }
 
  private:

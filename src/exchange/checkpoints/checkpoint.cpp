@@ -128,7 +128,7 @@ bool is_of_plan(const Saved& saved, const ExchangePlan& plan) {
          std::ranges::all_of(plan.gradients, [&](const PlannedGradient& gradient) {
            const auto found = saved.gradients.find(gradient.key);
            return found == saved.gradients.end() ||
-                  found->second.of_host == (gradient.by_host && gradient.has_state);
+                  found->second.of_host == (kind_of(gradient) == Kind::HostResidual);
          });
 }
 
@@ -186,9 +186,11 @@ void ExchangeState::commit_without(std::span<const std::size_t> gradients) {
   for (const std::size_t gradient : gradients) plan_->gradient(gradient);  // It may refuse.
   wait_all();
   communicator_->session->run_on_engine([&] {
-    for (const std::size_t gradient : gradients)
+    for (const std::size_t gradient : gradients) {
       for (CompressorState* state : {memory_->state(gradient), memory_->reducer_state(gradient)})
         if (state != nullptr) state->rollback();
+      memory_->velocities().rollback(gradient);
+    }
   });
   commit();
 }
@@ -232,7 +234,7 @@ std::vector<std::byte> ExchangeState::saved_as(std::uint64_t step, double factor
   return bytes;
 }
 
-void ExchangeState::load(std::span<const View> given, Source source) {
+void ExchangeState::load(std::span<const View> given, Source source, bool warns) {
   rounds_->settle();
   std::lock_guard lock(mutex_);
   require_between_steps("load");
@@ -256,7 +258,9 @@ void ExchangeState::load(std::span<const View> given, Source source) {
   }
   const Header& header = chosen.front()->header;
   const bool same = chosen.size() == 1 && !survives && is_of_plan(*chosen.front(), *plan_);
-  if (survives && plan_->hosts_keep_state)
+  const bool has_estimates_of_rank =
+      chosen.size() == 1 && !survives && has_own_estimates(header.plan_hash, *plan_);
+  if (survives && plan_->hosts_keep_state && !plan_->residuals_by_host)
     refuse(
         "the ranks of a host share their residuals, so none can take its own along: load what all "
         "ranks have saved, or use a compressor without residuals, as preset:lean",
@@ -290,6 +294,11 @@ void ExchangeState::load(std::span<const View> given, Source source) {
       sum_residuals.settle(g, own, shard);
       if (state != nullptr) states.emplace_back(state, std::move(own));
       if (reducer != nullptr) states.emplace_back(reducer, std::move(shard));
+    } else if (has_estimates_of_rank && is_saved && traits.sends_changes && gradient.by_host) {
+      shared.push_back({g, states.size()});
+      states.emplace_back(state, part_of_host_estimates(found->second, *plan_));
+      if (reducer != nullptr)
+        states.emplace_back(reducer, Gathering(gradient, reducer->save()).bytes());
     } else if (!kept.empty() && !is_residual) {
       states.emplace_back(state, std::move(kept));
     } else if (state != nullptr && traits.keeps_gradients) {
@@ -324,7 +333,8 @@ void ExchangeState::load(std::span<const View> given, Source source) {
     for (std::size_t i = 0; i < old.size(); ++i) states[i].first->load(old[i]);
     throw;
   }
-  if (communicator_->group->rank() == 0)
+  memory_->velocities().load({});
+  if (warns && communicator_->group->rank() == 0)
     checkpoint::warn_of_strays(*chosen.front(), *plan_, communicator_->session->engine().logger());
   scale_ = 1;
   // Steps are counted anew: ranks that are new know no other number.
@@ -345,6 +355,7 @@ void ExchangeState::scale_residuals(double factor) {
     for (CompressorState* const state : {memory_->state(g), memory_->reducer_state(g)})
       if (state != nullptr) scale_state(*state, factor);
   }
+  memory_->velocities().scale(factor);
   scale_ *= factor;
 }
 

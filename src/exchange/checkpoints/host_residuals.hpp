@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <vector>
 
+#include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/exchange/exchange_plan.hpp"
 
 namespace tersum {
@@ -23,5 +24,12 @@ class HostResiduals {
   const ExchangePlan& plan_;
   const ExchangeMemory& memory_;
 };
+
+/// Returns whether a checkpoint with this hash is of `plan`, but with estimates of +ef21 for each rank.
+bool has_own_estimates(std::uint64_t saved_hash, const ExchangePlan& plan);
+
+/// Returns what such a rank's estimates add to those of its host, for HostResiduals::held_sums().
+std::vector<std::byte> part_of_host_estimates(const checkpoint::Remembered& saved,
+                                              const ExchangePlan& plan);
 
 }  // namespace tersum

@@ -36,6 +36,12 @@ void Merged::add(const std::string& key, View state, double weight) {
   }
 }
 
+std::optional<compressors::SavedBuffers> Merged::take(const std::string& key) {
+  const auto sum = sums_.extract(key);
+  if (sum.empty()) return std::nullopt;
+  return std::move(sum.mapped());
+}
+
 Bytes Merged::finish() && {
   Bytes bytes(sizeof(header_));
   std::memcpy(bytes.data(), &header_, sizeof(header_));

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <string>
 
 #include "compressors/state/step_buffers.hpp"
@@ -16,6 +17,8 @@ class Merged {
   /// `saved`: one rank's checkpoint. A rank that is never added counts as one without residuals.
   void add(View saved);
   Bytes finish() &&;
+  /// Takes the sums of one gradient out, if it has any.
+  std::optional<compressors::SavedBuffers> take(const std::string& key);
 
  private:
   void add(const std::string& key, View state, double weight);

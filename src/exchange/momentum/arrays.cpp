@@ -4,6 +4,7 @@
 #include <array>
 #include <cstring>
 #include <span>
+#include <utility>
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
@@ -23,8 +24,6 @@ class HostPasses final : public ArrayPasses {
   void subtract(const Values& result, double momentum, const std::byte* last, std::byte* next,
                 Stream /*stream*/) override {
     in_pieces(result, [&](const Values& piece, std::size_t offset) {
-      overflow_ = overflow_ || !compressors::all_finite(piece.dtype, piece.data, piece.count);
-      if (last == nullptr) return;
       std::memcpy(next + offset, piece.data, piece.bytes());
       add_scaled(piece, -momentum, last + offset);
     });
@@ -36,10 +35,11 @@ class HostPasses final : public ArrayPasses {
         for (double& value : doubles_of(piece)) value *= factor;
         return;
       }
-      compressors::to_float(piece.dtype, piece.data, own_.data(), piece.count);
-      compressors::kernels::multiply(own_.data(), static_cast<float>(factor), own_.data(),
+      std::array<float, kPiece> own;
+      compressors::to_float(piece.dtype, piece.data, own.data(), piece.count);
+      compressors::kernels::multiply(own.data(), static_cast<float>(factor), own.data(),
                                      piece.count);
-      compressors::from_float(own_.data(), piece.dtype, piece.data, piece.count);
+      compressors::from_float(own.data(), piece.dtype, piece.data, piece.count);
     });
   }
 
@@ -50,11 +50,10 @@ class HostPasses final : public ArrayPasses {
       std::memset(to, 0, bytes);
   }
 
-  void copy_after_overflow(const Values& to, const std::byte* from) override {
-    if (overflow_) copy(to.data, from, to.bytes());
+  void look(const Values& values, Stream /*stream*/) override {
+    overflow_ = overflow_ || !compressors::all_finite(values.dtype, values.data, values.count);
   }
-  bool has_overflow() override { return overflow_; }
-  void forget_overflow() override { overflow_ = false; }
+  bool take_overflow() override { return std::exchange(overflow_, false); }
 
  private:
   static constexpr std::size_t kPiece = 4096;  // elements, which stay in the cache between passes
@@ -71,20 +70,20 @@ class HostPasses final : public ArrayPasses {
     }
   }
 
-  void add_scaled(const Values& piece, double factor, const std::byte* other) {
+  static void add_scaled(const Values& piece, double factor, const std::byte* other) {
     if (piece.dtype == DType::Float64) {
       const auto* addend = reinterpret_cast<const double*>(other);
       for (double& value : doubles_of(piece)) value += factor * *addend++;
       return;
     }
-    compressors::to_float(piece.dtype, piece.data, own_.data(), piece.count);
-    compressors::to_float(piece.dtype, other, other_.data(), piece.count);
-    compressors::kernels::add_scaled(own_.data(), static_cast<float>(factor), other_.data(),
+    std::array<float, kPiece> own, addend;
+    compressors::to_float(piece.dtype, piece.data, own.data(), piece.count);
+    compressors::to_float(piece.dtype, other, addend.data(), piece.count);
+    compressors::kernels::add_scaled(own.data(), static_cast<float>(factor), addend.data(),
                                      piece.count);
-    compressors::from_float(own_.data(), piece.dtype, piece.data, piece.count);
+    compressors::from_float(own.data(), piece.dtype, piece.data, piece.count);
   }
 
-  std::array<float, kPiece> own_{}, other_{};
   bool overflow_ = false;
 };
 

@@ -32,18 +32,17 @@ class ArrayPasses {
 
   /// Zeros.
   virtual std::shared_ptr<std::byte> allocate(std::size_t bytes) = 0;
-  /// Notes an overflow if `result` is not finite. Unless `last` is null, it then copies `result` to
-  /// `next`, and subtracts `momentum` times `last` from it. The work goes into `stream`.
+  /// Copies `result` to `next`, and subtracts `momentum` times `last` from it, in `stream`.
   virtual void subtract(const Values& result, double momentum, const std::byte* last,
                         std::byte* next, Stream stream) = 0;
   virtual void multiply(const Values& values, double factor) = 0;
   /// Blocks. One side is in host memory. If `from` is null, `to` becomes zero.
   virtual void copy(void* to, const void* from, std::size_t bytes) = 0;
 
-  virtual void copy_after_overflow(const Values& to, const std::byte* from) = 0;
-  /// Blocks.
-  virtual bool has_overflow() = 0;
-  virtual void forget_overflow() = 0;
+  /// Notes an overflow if `values` are not finite, in `stream`.
+  virtual void look(const Values& values, Stream stream) = 0;
+  /// Returns whether one was noted since the last call. Blocks.
+  virtual bool take_overflow() = 0;
 };
 
 std::unique_ptr<ArrayPasses> passes_on_host();

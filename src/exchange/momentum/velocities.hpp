@@ -2,8 +2,9 @@
 #pragma once
 
 #include <cstddef>
+#include <map>
 #include <memory>
-#include <span>
+#include <string>
 #include <vector>
 
 #include "src/exchange/momentum/arrays.hpp"
@@ -11,42 +12,54 @@
 
 namespace tersum::runtime {
 
-/// tersum/exchange/c_velocities.h describes its calls. It is no part of an exchange, because all
-/// ranks have the same velocities, which outlive plans and go to the ranks that join a job.
+/// Keeps the last result v of each gradient with Gradient::undoes_momentum, and turns the next one v'
+/// into v' - m v. Threads may work on different gradients at once. All else is called between steps.
 class Velocities {
  public:
-  Velocities(std::span<const Gradient> gradients, std::span<const double> momenta);
+  /// Copies in host memory, by the gradients' keys.
+  using Saved = std::map<std::string, std::vector<std::byte>>;
 
+  /// Adds the next gradient, whose compressor applies `momentum`. One on a GPU is on the current one.
+  void add(const Gradient& gradient, double momentum);
+  bool has(std::size_t index) const noexcept { return entries_[index].last != nullptr; }
+
+  /// Works in place, once in a step, and on a GPU in `stream`. Without a velocity it does nothing.
   void subtract(std::size_t index, void* result, Stream stream);
-  void commit();
-  void rollback();
-  void mark(std::size_t index);
-  void return_to_mark(std::size_t index);
+  /// The results of the step become the last ones.
+  void commit() noexcept;
+  void rollback() noexcept;
+  void rollback(std::size_t index) noexcept { entries_[index].is_written = false; }
+
+  /// For a caller that does not know whether its results are finite: it shows them all to look(), and
+  /// ends the step with commit_if_finite(), which blocks. Without velocities they do nothing.
+  void look(std::size_t index, void* result, Stream stream);
+  void commit_if_finite();
+
   void scale(double factor);
-  void get(std::size_t index, bool marked, void* values);
+  /// These are as GradientExchange::get_velocity() and set_velocity().
+  void get(std::size_t index, void* values) const;
   void set(std::size_t index, const void* values);
+  Saved save() const;
+  /// Velocities that `saved` lacks, or has in another size, become zero.
+  void load(const Saved& saved);
 
  private:
-  using Memory = std::shared_ptr<std::byte>;
   struct Entry {
     Gradient gradient;
     double momentum = 0;
-    ArrayPasses* passes = nullptr;
-    std::vector<Memory> copies = {};  ///< none without momentum
-    /// These point into `copies`. `next` is null between steps, and `marked` without a mark.
-    std::byte *last = nullptr, *next = nullptr, *marked = nullptr;
+    std::shared_ptr<std::byte> last = {}, next = {};  ///< null without a velocity
+    bool is_written = false;
 
     Values at(void* data) const {
       return {static_cast<std::byte*>(data), gradient.count, gradient.dtype};
     }
-    std::size_t bytes() const { return at(last).bytes(); }
-    std::byte* spare();
+    std::size_t bytes() const { return at(nullptr).bytes(); }
   };
 
-  Entry& entry(std::size_t index);
-  Entry& entry_with_velocity(std::size_t index);
+  const Entry& entry_with_velocity(std::size_t index) const;
+  ArrayPasses& passes(const Entry& entry) const;
 
-  std::unique_ptr<ArrayPasses> host_, device_;  ///< null where no gradient lies
+  mutable std::unique_ptr<ArrayPasses> host_, device_;  ///< made when they are first needed
   std::vector<Entry> entries_;
 };
 

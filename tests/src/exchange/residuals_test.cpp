@@ -128,13 +128,6 @@ TEST(RefusedCheckpoints, SayWhy) {
     GradientExchange exchange(pair[static_cast<std::size_t>(rank)], {gradient("a", 100)}, options);
     EXPECT_EQ(reason_of([&] { exchange.load(saved); }), Reason::OtherRank);
   });
-  World hosts = make_hosts("aabb");
-  ExchangeOptions shared = options;
-  shared.residuals_by_host = true;
-  each_rank(4, [&](int rank) {
-    GradientExchange exchange(hosts[static_cast<std::size_t>(rank)], {gradient("a", 100)}, shared);
-    EXPECT_EQ(reason_of([&] { exchange.take_over(saved); }), Reason::SharedResiduals);
-  });
   const auto open = [&] { const tersum::Checkpoint checkpoint(saved); };
   saved.back() ^= std::byte{1};
   EXPECT_EQ(reason_of(open), Reason::Damaged);

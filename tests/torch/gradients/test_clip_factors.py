@@ -61,9 +61,19 @@ def backward(scales, bound, arrived, **options):
     norms.add_arrived(torch.tensor([float(arrived)]), 1)
 
 
+def scales_for(factors):
+    """The list gets each factor by which the residuals are multiplied."""
+
+    def set_loss_scale(before, now):
+        factors.extend([now / before] * (now != before))
+
+    residuals = SimpleNamespace(scale_residuals=factors.append, set_loss_scale=set_loss_scale)
+    return Scales([], residuals)
+
+
 def test_the_first_clipping_of_a_pass_decides_and_is_applied_once():
     factors = []
-    scales = Scales([], factors.append)
+    scales = scales_for(factors)
     backward(scales, 100, 1)
     backward(scales, 16, 32)
     assert (scales.limit(1e4, 32), scales.limit(0, 32), scales.has_clipped) == (1e4, 0, False)
@@ -71,7 +81,7 @@ def test_the_first_clipping_of_a_pass_decides_and_is_applied_once():
     for scale, with_clipping in (4, False), (8, False), (2, True), (2, True):
         scales.scaler = SimpleNamespace(get_scale=lambda scale=scale: scale)
         scales.follow(with_clipping)
-    assert factors == [2, 1 / 4 * 1 / 8]
+    assert factors == [2, 1 / 8, 1 / 4]
     backward(scales, 3, 6, adds_up=True)
     backward(scales, 4, 8, adds_up=True)
     backward(scales, 0, math.sqrt(125), adds_up=True)
@@ -82,16 +92,16 @@ def test_norms_are_measured_only_while_the_program_may_clip():
     def measures(versions):
         return [scales.norms_of_backward(one) is not None for one in versions]
 
-    scales = Scales([], print)
+    scales = scales_for([])
     assert measures([5, 5, 6, 6, 7]) == [True] * 4 + [False]
     scales.limit(1, 1)
     assert measures(range(65)) == [True] * 64 + [False]
-    saved, scales = scales.history(), Scales([], print)
+    saved, scales = scales.history(), scales_for([])
     scales.load(state_of(saved))
     assert scales.has_clipped and measures([0]) == [False]
     scales.load(None)
     assert scales.has_clipped and measures(range(3)) == [True] * 3
-    scales = Scales([], print)
+    scales = scales_for([])
     measures([0, 1])
     scales.load(state_of(scales.history()))
     assert not scales.has_clipped and measures([0]) == [False]
@@ -99,20 +109,20 @@ def test_norms_are_measured_only_while_the_program_may_clip():
 
 def test_a_checkpoint_has_the_factor_that_is_due_and_the_loss_scale():
     factors = []
-    old = Scales([], factors.append)
+    old = scales_for(factors)
     old.scaler = SimpleNamespace(get_scale=lambda: 4)
     old.follow()
     backward(old, 8, 8)
     old.limit(1, 8)
     for state in old.save(), state_of(old.history()):
-        new = Scales([], factors.append)
+        new = scales_for(factors)
         new.scaler = SimpleNamespace(get_scale=lambda: 12)
         new.load(state)
         new.follow()
         backward(new, 8, 8)
         new.limit(1, 8)
         new.follow()
-    assert factors == [3 / 8, 1 / 8]
+    assert factors == [1 / 8, 3, 1 / 8]
 
 
 @pytest.mark.parametrize(
@@ -120,7 +130,7 @@ def test_a_checkpoint_has_the_factor_that_is_due_and_the_loss_scale():
 )
 def test_the_first_step_after_a_resume_without_history_is_no_spike(state, updates, right):
     factors = []
-    scales = Scales([], factors.append)
+    scales = scales_for(factors)
     scales.load(state)
     for version in range(updates):
         scales.norms_of_backward(version + 1)

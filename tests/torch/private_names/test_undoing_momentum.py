@@ -1,15 +1,15 @@
 """Which momentum a compressor takes over, and how its velocities become gradients again."""
 
-import math
 import warnings
 from types import SimpleNamespace
 
 import pytest
+import tersum
 import torch
 from tersum import _momentum
-from tersum._exchange.kept import Planned
-from tersum._tensors import ELEMENT_TYPES
-from tersum._velocity import TensorVelocities
+from tersum._exchange.kept import KeptExchange, Options, Planned
+from tersum._tensors import ELEMENT_TYPES, array_of
+from tersum._velocity import load_velocities, velocities_of
 
 SGD = {"momentum": 0.9, "dampening": 0, "nesterov": False, "maximize": False}
 UNUSUAL = [{**SGD, "dampening": 0.1}, {**SGD, "nesterov": True}, {**SGD, "maximize": True}]
@@ -57,68 +57,41 @@ def test_only_adam_is_warned_and_only_beyond_a_fifteenth():
         _momentum.warn_if_too_coarse(sgd, {"sent_bytes": 10, "dense_bytes": 1000})
 
 
-def velocities():
-    momenta = {"a": 0.5, "b": 0.25, "plain": 0}
-    return TensorVelocities([Planned(name, (2,), 0, 0) for name in momenta], momenta)
+def exchange_with_velocities(dtype=torch.float32, length=2):
+    """Its compressor loses nothing, so each result is the gradient, and each velocity the rest."""
+    planned = [
+        Planned(name, (length,), ELEMENT_TYPES[dtype], 0, undoes_momentum=name != "left")
+        for name in ("a", "b", "left")
+    ]
+    exchange = KeptExchange()
+    options = Options("", "*=topk:ratio=1+ef+momentum=0.5")
+    exchange.replan(tersum.Communicator(status_port=0, compress_min_bytes=1), planned, options)
+    return exchange
 
 
-def step(velocities, **results):
-    """Each result is a zero and the given number. Returns what these numbers have become."""
-    tensors = {name: torch.tensor([0.0, value]) for name, value in results.items()}
-    for name, tensor in {**tensors, "empty": torch.empty(0)}.items():
-        velocities.arrive(name, tensor)
-    velocities.commit()
-    return [tensor[1].item() for tensor in tensors.values()]
-
-
-def test_each_gradient_loses_its_own_momentum_times_its_last_velocity():
-    ours = velocities()
-    assert step(ours, a=4, b=8, plain=1) == [4, 8, 1]
-    assert step(ours, a=6, plain=1) == [4, 1]
-    ours.scale(2)
-    assert step(ours, a=10, b=10) == [4, 6]
-    assert ours.state_dict().keys() == {"a", "b"}
-
-
-@pytest.mark.parametrize("name", ["b", "plain"])
-@pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_an_overflow_in_any_gradient_keeps_all_velocities_for_one_step(name, value):
-    ours = velocities()
-    step(ours, a=4, b=8)
-    step(ours, a=100, **{name: value})
-    assert step(ours, b=10) == [8]
-    assert step(ours, a=10, b=10) == [8, 7.5]
+def step(exchange, *gradients):
+    exchange.submit(dict(enumerate(map(array_of, gradients)))).wait()
+    return [one.tolist() for one in gradients]
 
 
 def test_loading_finds_wrapped_names_and_clears_what_was_not_saved():
-    ours = velocities()
-    step(ours, a=4, b=8)
-    ours.load_state_dict({"_orig_mod.b": torch.tensor([[0.0, 20.0]])})
-    assert step(ours, a=1, b=6) == [1, 1]
-
-
-def test_a_mark_outlasts_steps_and_follows_the_scale():
-    ours = velocities()
-    step(ours, a=4, b=8)
-    ours.mark()
-    step(ours, a=100, b=100)
-    ours.mark(but={"a"})
-    step(ours, a=200, b=200)
-    ours.scale(2)
-    assert [one[1] for one in ours.state_dict(marked=True).values()] == [8, 200]
-    ours.undo({"a"})
-    assert step(ours, a=0, b=0) == [-4, -100]
-
-
-@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
-def test_long_gradients_of_each_dtype_are_rounded_once_and_can_be_rolled_back(dtype):
-    ours = TensorVelocities([Planned("a", (10001,), ELEMENT_TYPES[dtype], 0)], {"a": 0.5})
-    first, dropped, second = torch.randn(3, 10001, dtype=dtype)
-    for result, end in (first, ours.commit), (dropped, ours.rollback):
-        ours.arrive("a", result.clone())
-        end()
-    expected = (second.double() - first.double() / 2).to(dtype)
-    ours.arrive("a", second)
-    assert torch.equal(second, expected)
+    exchange = exchange_with_velocities()
+    step(exchange, *torch.ones(3, 2))
+    assert {name: one.tolist() for name, one in velocities_of(exchange).items()} == {
+        "a": [1, 1],
+        "b": [1, 1],
+    }
+    load_velocities(exchange, {"_orig_mod.b": torch.tensor([[0.0, 20.0]])})
+    assert step(exchange, *torch.full((3, 2), 6.0)) == [[6, 6], [6, -4], [6, 6]]
     with pytest.raises(ValueError, match="velocity of a has the wrong size"):
-        ours.load_state_dict({"a": torch.ones(3)})
+        load_velocities(exchange, {"a": torch.ones(3)})
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])
+def test_long_gradients_of_each_dtype_are_rounded_once(dtype):
+    exchange = exchange_with_velocities(dtype, 10001)
+    first, second = torch.randn(2, 3, 10001, dtype=dtype)
+    expected = (second[0].double() - first[0].double() / 2).to(dtype)
+    step(exchange, *first)
+    assert torch.equal(velocities_of(exchange)["a"], first[0])
+    assert step(exchange, *second)[0] == expected.tolist()

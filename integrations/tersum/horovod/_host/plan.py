@@ -19,7 +19,6 @@ import tersum
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
 from tersum._exchange.layouts import planned_shape
-from tersum._exchange.velocities import Velocities
 from tersum._library import DTYPES
 from tersum._work import Work
 
@@ -54,8 +53,6 @@ class Plan:
         self.avoids_device = False  # whether gradients on a GPU must be staged in host memory
         self._places: dict[str, int] = {}  # the exchange's index of each name
         self._works: list[Work] = []  # of the present step
-        self._scale = 1.0  # the loss scale that the residuals have
-        self._velocities = Velocities([], {})  # of compressors that apply the optimizer's momentum
         self.other_counts: collections.Counter[str] = collections.Counter()
         self.replicas = Replicas(options.process_set)
         self.early = EarlyStart(self, options.process_set)
@@ -77,7 +74,7 @@ class Plan:
         self._exchange.close()
         self._names.clear()
         self._reserved.clear()
-        self.identity, self._velocities, self._works = "", Velocities([], {}), []
+        self.identity, self._works = "", []
 
     @contextlib.contextmanager
     def closed_on_failure(self) -> Iterator[None]:
@@ -144,8 +141,6 @@ class Plan:
         velocities: Mapping[str, Array] | None = None,
     ) -> None:
         """Makes a new exchange, with this state or the present one. This is collective."""
-        velocities = self._read_velocities() if velocities is None else velocities
-        self._velocities = Velocities([], {})
         options = self._options
         communicator = _job.process_set(options.process_set).communicator
         chosen = kept.Options(
@@ -164,9 +159,9 @@ class Plan:
                 self._exchange.load(states)
             else:
                 self._exchange.restore()
-            self._velocities = Velocities(self._exchange.gradients, self._momenta_to_undo())
-            for name in self._velocities.planned.keys() & velocities.keys():
-                self._velocities.set(name, memory_of(velocities[name])[0])
+            self._check_momentum()
+            if velocities is not None:
+                self._exchange.set_velocities({k: memory_of(v)[0] for k, v in velocities.items()})
             self._failure = ""
 
     def _make_exchange(
@@ -177,6 +172,7 @@ class Plan:
             one._replace(position=index, on_device=one.on_device and not self.avoids_device)
             for index, one in enumerate(planned)
         ]
+        gradients = [one._replace(undoes_momentum=bool(options.momentum)) for one in gradients]
         try:
             self._exchange.replan(communicator, gradients, options)
         except tersum.Error as error:
@@ -206,14 +202,15 @@ class Plan:
             self._exchange.holds_step = True  # What has left early is no part of the state.
             try:
                 states, missing = self._exchange.fetch()
+                velocities = self._read_velocities()
             finally:
                 self._exchange.holds_step = False
             if missing:
                 message = f"the checkpoint lacks the other ranks' residuals: {missing}"
                 warnings.warn(message, stacklevel=2)
-            velocities = self._read_velocities()
+            scale = self._exchange.loss_scale or 1.0
             names = {**self._reserved, **self._names}
-            return Saved(self._exchange.gradients, states, self._scale, velocities, names)
+            return Saved(self._exchange.gradients, states, scale, velocities, names)
 
     def resume(self, sources: Sequence[Source]) -> None:
         """Goes on from the checkpoint that some rank has loaded for `sources`. Collective."""
@@ -236,8 +233,9 @@ class Plan:
             common, members.ranks[holder], process_set=process_set
         )
         self._leave_behind(staying)
-        self._scale, on_device = scale, any(source.on_device for source in sources)
+        on_device = any(source.on_device for source in sources)
         self._replan([one._replace(on_device=on_device) for one in planned], states, velocities)
+        self._exchange.set_loss_scale(scale)
         if holder == process_set.rank():
             for source in restored:
                 self._reserved[source], source.plan = saved.names[source], weakref.ref(self)
@@ -269,14 +267,14 @@ class Plan:
 
     def _read_velocities(self) -> dict[str, Array]:
         """Returns copies of the velocities, in host memory."""
-        velocities = {}
-        for name, one in self._velocities.planned.items():
-            velocities[name] = np.empty(one.shape, _DTYPE_NAMES[one.dtype])
-            self._velocities.get(name, memory_of(velocities[name])[0])
-        return velocities
+        planned = self._exchange.with_velocity()
+        return {
+            name: np.frombuffer(one, _DTYPE_NAMES[planned[name].dtype]).reshape(planned[name].shape)
+            for name, one in self._exchange.velocities().items()
+        }
 
-    def _momenta_to_undo(self) -> dict[str, float]:
-        """Returns where a compressor applies the optimizer's momentum, lest it count twice."""
+    def _check_momentum(self) -> None:
+        """Raises ValueError if a compressor applies another momentum than the optimizer."""
         applied = {name: value for name, value in self._exchange.momenta().items() if value}
         own = self._options.momentum
         for momentum in set(applied.values()):
@@ -286,7 +284,6 @@ class Plan:
                     "DistributedOptimizer of SGD with that momentum or none, and without "
                     "nesterov, or use another compressor"
                 )
-        return applied if own else {}
 
     def submit(self, source: Source, gradient: Dense, scale: float) -> None:
         """Starts to reduce the gradient of a variable that the plan holds, in place.
@@ -294,10 +291,7 @@ class Plan:
         scale: the factor by which the loss was multiplied.
         """
         plan = next(plan for plan in (*self._earlier, self) if source in plan._names)
-        if scale != plan._scale and 0 < scale < math.inf:
-            plan._exchange.scale_residuals(scale / plan._scale)
-            plan._velocities.scale(scale / plan._scale)
-            plan._scale = scale
+        plan._exchange.set_loss_scale(scale)
         name, (memory, stream) = plan._names[source], memory_of(gradient)
         plan._works.append(plan._exchange.submit({plan._places[name]: memory}, stream))
         _timeline.record(f"allreduce.{name}", "allreduce", plan._works[-1])
@@ -319,10 +313,6 @@ class Plan:
                 plan._exchange.rollback()
                 continue
             plan._exchange.commit()
-            for source, result in results.items() if plan._velocities.planned else ():
-                if source in plan._names:
-                    plan._velocities.subtract(plan._names[source], *memory_of(result))
-            plan._velocities.commit()
 
     def roll_back(self) -> None:
         """Discards the present step of each exchange. All ranks must do so equally often."""

@@ -14,11 +14,10 @@ from tersum._exchange import muon
 from tersum._exchange.checkpoint import about
 from tersum._exchange.fetch import HandedOut, hand_out
 from tersum._exchange.kept import KeptExchange, Options, Planned
-from tersum._exchange.undo import UndoableExchange
-from tersum._momentum import momenta_to_undo, momentum_of
+from tersum._momentum import left_to_compressors, momenta_to_undo, momentum_of
 from tersum._muon import matrices_of
 from tersum._tensors import ELEMENT_TYPES, array_of, as_real, gradient_type
-from tersum._velocity import TensorVelocities
+from tersum._velocity import load_velocities, velocities_of
 
 from ... import _beside, _devices
 from .. import _job
@@ -61,12 +60,11 @@ class Exchanges:
     def __init__(self, compression: Any, op: int, process_set: Any) -> None:
         """Stores these options of hvd.DistributedOptimizer(). No exchange exists until build()."""
         self._compression, self._op, self._process_set = compression, op, process_set
-        self._kept: dict[torch.device, UndoableExchange] = collections.defaultdict(UndoableExchange)
-        self._exchanges: list[UndoableExchange] = []  # those of _kept that have a plan
+        self._kept: dict[torch.device, KeptExchange] = collections.defaultdict(KeptExchange)
+        self._exchanges: list[KeptExchange] = []  # those of _kept that have a plan
         self._job: Any = None
         self._size, self._steps, self._momentum = 0, 0, 0.0
         self._scale = 0.0  # the loss scale that all state has, or 0 if that is unknown
-        self._velocities: dict[KeptExchange, TensorVelocities] = {}
         self.members: dict[torch.Tensor, _Member] = {}
         self.held: dict[str, torch.Tensor] = {}  # see hold()
         self.cleared = Cleared()
@@ -111,11 +109,11 @@ class Exchanges:
         self._find_momenta(optimizer)
         self.held = dict(own.held)
         self._steps = own.steps if is_exact else 0
-        self._load_velocities(own.velocities)
         self._scale = own.scale
         holders = [rank for rank, other in enumerate(rows) if other[0]]
         if handed is not None:
             self._load([one.saved for one in handed], takes_over=False)
+            self._load_velocities(own.velocities)
         elif holders:
             self._carry_over(own, is_exact, self._process_set.ranks[holders[0]], key)
         self._job, self._size, self.loaded = _job.job(), len(rows), None
@@ -166,6 +164,8 @@ class Exchanges:
             dtype = torch.float16 if self._compression is FP16Compressor else like.dtype
             shape = (*parameter.shape, *like.shape[1:])
             planned.append(Planned(name, shape, ELEMENT_TYPES[dtype], index, not parameter.is_cpu))
+        left = set() if self._momentum else left_to_compressors(optimizer)
+        planned = [one._replace(undoes_momentum=p not in left) for one, p in zip(planned, names)]
         is_spec = isinstance(self._compression, Spec)
         spec, rules = (self._compression.text, "") if is_spec else ("none", "*=none")
         options = Options(spec, rules, self._op != Average, self._momentum, fetchable=is_spec)
@@ -192,20 +192,15 @@ class Exchanges:
         momenta = {p: by_name[member.name] for p, member in self.members.items()}
         # With a momentum of our own, skip the check: a schedule may have changed the optimizer's.
         if not self._momentum:
-            momenta = momenta_to_undo(optimizer, momenta)
-        undone = {self.members[p].name: momentum for p, momentum in momenta.items()}
-        for device, exchange in self._kept.items():
-            with _devices.on_device(device):
-                self._velocities[exchange] = TensorVelocities(exchange.gradients, undone)
+            momenta_to_undo(optimizer, momenta)
 
-    def _saved_velocities(self, marked: bool = False) -> dict[str, torch.Tensor]:
-        """Returns copies of the last or the marked velocities of all devices, on the CPU."""
-        parts = [one.state_dict(marked) for one in self._velocities.values()]
-        return {name: velocity for part in parts for name, velocity in part.items()}
+    def _saved_velocities(self) -> dict[str, torch.Tensor]:
+        """Returns copies of the velocities of all devices, on the CPU."""
+        return {name: v for one in self._exchanges for name, v in velocities_of(one).items()}
 
     def _load_velocities(self, saved: dict[str, torch.Tensor]) -> None:
-        for velocities in self._velocities.values():
-            velocities.load_state_dict(saved)
+        for exchange in self._exchanges:
+            load_velocities(exchange, saved)
 
     def _carry_over(self, own: Residuals, is_exact: bool, holder: int, key: str) -> None:
         """Loads this process's earlier state `own` into the new exchanges.
@@ -215,18 +210,20 @@ class Exchanges:
         holder: the rank that then broadcasts its velocities, which are the compressors' momentum.
         key: the prefix of the names of these broadcasts.
         """
+        states = [[_as_bytes(state)] for state in own.exchanges] or [[] for _ in self._exchanges]
+        self._load(states, takes_over=not is_exact)
+        self._load_velocities(own.velocities)
         if not is_exact:  # all ranks must subtract the same velocities
             velocities = self._saved_velocities()
             for name, velocity in velocities.items():
                 broadcast_(velocity, holder, f"{key}.velocity.{name}", self._process_set)
             self._load_velocities(velocities)
-        self._load([[_as_bytes(state)] for state in own.exchanges], takes_over=not is_exact)
 
     def _load(self, states: list[list[Any]], takes_over: bool) -> None:
         """Loads a list of states into each exchange, or warns if they do not fit."""
         for exchange, saved in zip(self._exchanges, states):
             try:
-                if saved:
+                if saved or takes_over:
                     exchange.load(saved, takes_over)
             except tersum.InvalidArgument as error:
                 warnings.warn(f"compression continues without residuals: {error}", stacklevel=2)
@@ -244,7 +241,6 @@ class Exchanges:
         factor, self._scale = scale / (self._scale or scale), scale
         for exchange in self._exchanges if factor != 1 else ():
             exchange.scale_residuals(factor)
-            self._velocities[exchange].scale(factor)
         self.held = {name: held * factor for name, held in self.held.items()}
         steps, marked = self._marked
         self._marked = steps, {name: held * factor for name, held in marked.items()}
@@ -271,17 +267,11 @@ class Exchanges:
             for exchange in self._exchanges:
                 exchange.commit()
         self._steps += 1
-        for parameter, result in results.items():
-            member = self.members[parameter]
-            self._velocities[member.exchange].arrive(member.name, result)
-        for velocities in self._velocities.values():
-            velocities.commit()
 
     def mark(self) -> None:
         """Notes that all reductions so far have been used, so that undo() returns to this state."""
         for exchange in self._exchanges:
             exchange.mark()
-            self._velocities[exchange].mark()
         self._marked = self._steps, dict(self.held)
 
     def note_step(self) -> None:
@@ -311,7 +301,6 @@ class Exchanges:
                 exchange.load_copy()
             else:
                 exchange.set_residuals({})
-            self._velocities[exchange].undo(self._velocities[exchange].planned)
         self._steps, self.held = self._marked[0], dict(self._marked[1])
 
     def hold(self, parameter: torch.Tensor, result: torch.Tensor) -> None:
@@ -339,7 +328,7 @@ class Exchanges:
         if not self._exchanges or not isinstance(self._compression, Spec):
             return NOTHING._replace(is_snapshot=is_snapshot)
         is_held = self._exchanges[0].holds_step  # The last reduction is left out.
-        velocities = self._saved_velocities(marked=is_held)
+        velocities = self._saved_velocities()
         states = [_states_of(exchange, is_snapshot) for exchange in self._exchanges]
         return Residuals(
             self._size,
@@ -362,7 +351,7 @@ class Exchanges:
             exchange.forget()
             exchange.close()
         self._exchanges, self.members, self._job = [], {}, None
-        self._velocities, self.held = {}, {}
+        self.held = {}
 
     def statistics(self) -> collections.Counter[str]:
         """Returns this rank's counters, such as sent_bytes, summed over all exchanges so far."""

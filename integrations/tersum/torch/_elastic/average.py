@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from ... import _devices, _momentum
-from ..._exchange.kept import Planned
+from ..._arrays import Array
+from ..._exchange.plan import Planned, read_velocities, write_velocities
 from ..._tensors import (
     ELEMENT_TYPES,
     array_of,
@@ -19,10 +20,31 @@ from ..._tensors import (
     writable,
     zero_gradient,
 )
-from ..._velocity import TensorVelocities
+from ..._velocity import load_velocities, velocities_of
 from .._replicas import local
 from .state import VELOCITIES
 from .steps import Steps
+
+
+class _Velocities:
+    """The velocities that the library keeps for one exchange, as a part of the job's state."""
+
+    def __init__(self, steps: Steps, exchange: int, gradients: list[Planned]) -> None:
+        """Takes all gradients of the exchange, of which some have `undoes_momentum`."""
+        self._native, self._exchange, self._gradients = steps.native, exchange, gradients
+
+    def with_velocity(self) -> dict[str, Planned]:
+        return {one.name: one for one in self._gradients if one.undoes_momentum}
+
+    def velocities(self) -> dict[str, bytearray]:
+        place = "elastic", self._native.handle, self._exchange
+        return read_velocities(self._gradients, self.with_velocity(), *place)
+
+    def set_velocities(self, given: Mapping[str, Array]) -> None:
+        place = "elastic", self._native.handle, self._exchange
+        write_velocities(self._gradients, self.with_velocity(), given, *place)
+
+    state_dict, load_state_dict = velocities_of, load_velocities
 
 
 class ElasticAverager:
@@ -59,10 +81,12 @@ class ElasticAverager:
         self._extras = torch.zeros(len(named) + extras, dtype=torch.float32, device="cpu")
         kind = (len(self._extras),), ELEMENT_TYPES[torch.float32]
         declared[f"(notes of {self._member.kind})"] = kind
+        left = set().union(*map(_momentum.left_to_compressors, steps.state.optimizers))
+        undone = {self.names[p] for p in own if p not in left}
         with _devices.on_device(self._device):
-            self.exchange = steps.native.add_exchange(declared, *choice, self._device.type != "cpu")
+            on_gpu = self._device.type != "cpu"
+            self.exchange = steps.native.add_exchange(declared, *choice, on_gpu, undone)
         self._momenta = {p: steps.native.momentum(self.exchange, i) for p, i in self._index.items()}
-        self._velocities = TensorVelocities((), {})
         self._kept: dict[Tensor, Tensor] = {}  # averages that the present gradients include
         self.in_flight: dict[Tensor, Tensor] = {}
         self.norms: Any = None  # collects this step's gradient norms, if they are needed
@@ -82,26 +106,23 @@ class ElasticAverager:
             )
 
     def undo_momentum(self) -> None:
-        """Makes finish() return plain gradients where compressor and SGD both have momentum.
+        """Puts the velocities into the job's state, where compressor and SGD both have momentum.
 
-        Such a compressor delivers the velocity m * v + g, from which finish() will subtract m * v.
-        The velocities become part of the job's state. Raises ValueError if a compressor has
-        momentum and its optimizer is not SGD, or has a nonzero momentum that does not match.
+        The library then returns plain gradients. Raises ValueError if a compressor has momentum and
+        its optimizer is not SGD, or has a nonzero momentum that does not match.
         """
         undone = self._momenta
         for optimizer in self._steps.state.optimizers:
             undone = _momentum.momenta_to_undo(optimizer, undone)
         if not undone:
             return
-        on_gpu, part = self._device.type != "cpu", self._member.part
+        shapes = {p: tuple(self._member.part(p).shape) for p in self._index}
         planned = [
-            Planned(name, tuple(part(p).shape), self._kinds[p][1], 0, on_gpu)
-            for p, name in self.names.items()
+            Planned(self.names[p], shape, self._kinds[p][1], 0, undoes_momentum=p in undone)
+            for p, shape in shapes.items()
         ]
-        momenta = {self.names[p]: one for p, one in undone.items()}
-        with _devices.on_device(self._device):
-            self._velocities = TensorVelocities(planned, momenta)
-        self._steps.state.method_state[VELOCITIES] = self._velocities
+        velocities = _Velocities(self._steps, self.exchange, planned)
+        self._steps.state.method_state[VELOCITIES] = velocities
 
     @torch.no_grad()
     def keep(self, has_averages: bool) -> None:
@@ -126,9 +147,13 @@ class ElasticAverager:
         parameters without a gradient.
         """
         self._steps.native.scale_residuals(self.exchange, factor)
-        self._velocities.scale(factor)
         for held in self._steps.state.held.values():
             held.mul_(factor)
+
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Follows a new loss scale. That is a part of the job's state, which newcomers get."""
+        if now != before:
+            self.scale_residuals(now / before)
 
     # ---- a step ----
 
@@ -189,13 +214,11 @@ class ElasticAverager:
         parts = list(map(self._member.part, results))
         ranks, size = len(self._steps.members), sum(one.nbytes for one in parts)
         self.dense_bytes += 2 * size * (ranks - 1) // ranks
-        for (parameter, name), part in zip(self.names.items(), parts):
-            self._velocities.arrive(name, part)
+        for parameter, part in zip(self.names, parts):
             if parameter in kept:
                 part.add_(kept[parameter])
             if self.norms is not None:
                 self.norms.add_arrived(part, 1)
-        self._velocities.commit()
         if self._member.is_ddp:
             results = [one.to(p.device) for p, one in zip(self.names, results)]
             self._member.gather_rows(results)

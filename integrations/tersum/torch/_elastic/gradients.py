@@ -84,7 +84,7 @@ class ElasticGradients:
         # The one extra scalar is the mean of the ranks' squared gradient norms.
         self._average = ElasticAverager(steps, self._trained.named, choice, extras=1)
         self._average.undo_momentum()
-        self._names, self.scale_residuals = self._average.names, self._average.scale_residuals
+        self._names, self.residuals = self._average.names, self._average
         self.before_backward: Callable[[], Any] = lambda: None  # may return a Norms to fill
         self.after_first_steps: Callable[[], None] = lambda: None
         self._arrivals: collections.Counter[Tensor] = collections.Counter()  # per backward pass

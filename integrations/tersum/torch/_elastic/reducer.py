@@ -122,7 +122,7 @@ class ElasticReducer(Reducer):
             state.others["GradScaler"] = scaler
         if not job._member.any(job._native.has_state) or not (follow or scaler is not None):
             return
-        self._scales = Scales(job._member.backends, gradients.scale_residuals)
+        self._scales = Scales(job._member.backends, gradients.residuals)
         state.method_state["compress()"] = _SharedScales(self._scales)
         gradients.before_backward = self._begin_backward
         if follow:

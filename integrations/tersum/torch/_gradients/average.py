@@ -11,8 +11,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ... import _devices, _momentum, _waits
-from ..._velocity import TensorVelocities
+from ... import _momentum, _waits
+from ..._velocity import load_velocities, velocities_of
+from .._errors import translated
 from .._wrappers import parameters_of
 from .clipping import Norms
 from .exchange import Declared, Exchange
@@ -73,8 +74,8 @@ def _common_momentum(optimizers: Sequence[Optimizer], parameters: Sequence[Tenso
 class DdpAverager:
     """Averages a DDP model's gradients in place through an Exchange, which compresses them.
 
-    A compressor may take over SGD's momentum, and then returns velocities (momentum buffers). This
-    class turns them back into gradients, so that the optimizer can stay as it is.
+    A compressor may take over SGD's momentum. The library then turns its velocities (momentum
+    buffers) back into gradients, so that the optimizer can stay as it is.
     """
 
     def __init__(
@@ -104,7 +105,8 @@ class DdpAverager:
         self.last_submitted: list[Tensor] = []  # the parameters of the last step
         self.magnitudes: dict[str, Tensor] = {}  # of each last average that was measured
         self._measures = False
-        self._plan(dtypes, {parameter: place for place, parameter in enumerate(dtypes)})
+        self._without_momentum = set().union(*map(_momentum.left_to_compressors, optimizers))
+        self.plan(dtypes, {parameter: place for place, parameter in enumerate(dtypes)})
         applied = self.exchange.momenta()
         momenta = {parameter: applied[names[parameter]] for parameter in dtypes}
         if any(momenta.values()) and not optimizers:
@@ -112,22 +114,22 @@ class DdpAverager:
                 "the compressor applies momentum, so it needs to know the optimizer: make that "
                 "before the first step, and pass it as optimizer= if you set the model up yourself"
             )
-        undone = momenta
         for optimizer in optimizers:
-            undone = _momentum.momenta_to_undo(optimizer, undone)
-        self._left_to_compressor = {names[p] for p in dtypes if momenta[p] and p not in undone}
-        self._velocities = self._make_velocities()
+            _momentum.momenta_to_undo(optimizer, momenta)
 
     @property
     def _momentum(self) -> float:
         """The momentum that compressors may apply in place of SGD, or 0 once they gave it back."""
         return 0.0 if self.has_given_up_momentum else self._offered
 
-    def _plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
-        """Declares the gradients of the keys of `dtypes` to the exchange. Collective.
+    def plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
+        """Declares the gradients to the exchange, before the first submit(). Collective.
 
-        It also rebuilds `index`, which maps each of these parameters to its index in the exchange.
-        `places` has each parameter's position in the forward pass.
+        Residuals and velocities that were loaded are kept. It also rebuilds `index`, which maps
+        each parameter to its index in the exchange.
+
+        dtypes: The gradient's dtype for each parameter that is to be averaged.
+        places: The position of each parameter in the forward pass.
         """
         parameters = [parameter for parameter in self._names if parameter in dtypes]
         self.index = {parameter: i for i, parameter in enumerate(parameters)}
@@ -137,25 +139,11 @@ class DdpAverager:
                 (*parameter.shape, 2) if parameter.is_complex() else tuple(parameter.shape),
                 dtypes[parameter],
                 places[parameter],
+                undoes_momentum=parameter not in self._without_momentum,
             )
             for parameter in parameters
         ]
         self.exchange.plan(self._declared, momentum=self._momentum)
-
-    def _make_velocities(self) -> TensorVelocities:
-        """Returns zeroed momentum buffers for the gradients whose compressors apply momentum.
-
-        They serve to undo that momentum, so that SGD does not apply it twice. Gradients whose
-        optimizer has no momentum itself are left out.
-        """
-        momenta = {
-            name: momentum
-            for name, momentum in self.exchange.momenta().items()
-            if momentum and name not in self._left_to_compressor
-        }
-        flat = [one._replace(shape=(math.prod(one.shape),)) for one in self.exchange.kept.gradients]
-        with _devices.on_device(self.exchange.device):
-            return TensorVelocities(flat, momenta)
 
     def follow_cycle(self, optimizers: Sequence[Optimizer]) -> None:
         """Rereads the momentum that compressors may take over, if OneCycleLR or CyclicLR sets it.
@@ -167,23 +155,9 @@ class DdpAverager:
         if self._offered and any("max_momentum" in group for group in groups):
             self._offered = _common_momentum(optimizers, list(self.index)) or self._offered
 
-    def plan(self, dtypes: Mapping[Tensor, torch.dtype], places: Mapping[Tensor, int]) -> None:
-        """Declares the final list of gradients to the exchange. Collective.
-
-        Call it before the first submit(). Residuals and velocities that were loaded are kept.
-
-        dtypes: The gradient's dtype for each parameter that is to be averaged.
-        places: The position of each parameter in the forward pass.
-        """
-        self._plan(dtypes, places)
-        old, self._velocities = self._velocities, self._make_velocities()
-        self._velocities.load_state_dict(old.state_dict())
-        if old.is_marked:
-            self._velocities.mark()
-
     def with_momentum(self) -> list[Tensor]:
         """Returns the parameters whose compressors have taken over the optimizer's momentum."""
-        taken = self._velocities.planned if self._momentum else {}
+        taken = self.exchange.kept.with_velocity() if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
     def reset(self, gives_up_momentum: bool) -> None:
@@ -196,7 +170,6 @@ class DdpAverager:
         self.exchange.forget()
         self.exchange.plan([])
         self.exchange.plan(self._declared, momentum=self._momentum)
-        self._velocities = self._make_velocities()
 
     def submit(self, parts: Sequence[Part]) -> Arrival:
         """Starts to average the gradients of `parts` in place, and returns a handle to wait on.
@@ -222,12 +195,7 @@ class DdpAverager:
         return self._arrivals[-1]
 
     def _arrive(self, name: str, result: Tensor) -> None:
-        """Post-processes the average `result` of the parameter `name`, in place.
-
-        If its compressor has applied momentum that the optimizer will apply too, that is undone.
-        Then its norm is added to `norms`, if that is set.
-        """
-        self._velocities.arrive(name, result)
+        """Measures the average `result` of the parameter `name`, as far as that is wanted."""
         if self._measures and result.numel():
             self.magnitudes[name] = torch.linalg.vector_norm(result, math.inf)
         if self.norms is not None:
@@ -248,29 +216,12 @@ class DdpAverager:
         for arrival in self._arrivals:
             arrival.wait()
         self._arrivals = []
-        self._velocities.commit()
 
-    def mark(self, but: Sequence[Tensor], measures: bool) -> None:
-        """Keeps the momentum buffers for undo_velocities(), before a step.
-
-        but: These parameters keep their earlier mark.
-        measures: Whether the step updates `magnitudes`.
-        """
-        self._velocities.mark({self._names[one] for one in but})
+    def measure(self, measures: bool) -> None:
+        """Says whether the next steps update `magnitudes`."""
         self._measures = measures
 
-    def undo_velocities(self, parameters: Sequence[Tensor] | None) -> None:
-        """Restores the marked momentum buffers of these parameters. None sets all to zero."""
-        if parameters is None:
-            self._velocities.load_state_dict({})
-        else:
-            self._velocities.undo({self._names[one] for one in parameters})
-
-    def scale_residuals(self, factor: float) -> None:
-        """Multiplies residuals and momentum buffers by `factor`. Call it after wait()."""
-        self.exchange.scale_residuals(factor)
-        self._velocities.scale(factor)
-
+    @translated()
     def save(self) -> tuple[Tensor, dict[str, Tensor]]:
         """Waits for gradients in flight, and returns CPU copies of the state for a checkpoint.
 
@@ -278,8 +229,8 @@ class DdpAverager:
         parameter name, which are equal on all ranks.
         """
         self.wait()
-        velocities = self._velocities.state_dict(marked=self.exchange.kept.holds_step)
-        return self.exchange.save(), velocities
+        velocities = velocities_of(self.exchange.kept)
+        return self.exchange.save(), {name: one.reshape(-1) for name, one in velocities.items()}
 
     def load(self, saved: list[Tensor], velocities: Mapping[str, Tensor]) -> None:
         """Waits for gradients in flight, and restores the state from a checkpoint. Collective.
@@ -289,4 +240,4 @@ class DdpAverager:
         """
         self.wait()
         self.exchange.load(saved)
-        self._velocities.load_state_dict(velocities)
+        load_velocities(self.exchange.kept, velocities)

@@ -431,7 +431,11 @@ class DdpSource:
     def scale_residuals(self, factor: float) -> None:
         """Waits for all averages, and multiplies residuals and momentum buffers by `factor`."""
         self._average.wait()
-        self._average.scale_residuals(factor)
+        self._average.exchange.scale_residuals(factor)
+
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Reports a loss scale. If it is a new one, the exchange waits for all averages."""
+        self._average.exchange.set_loss_scale(before, now)
 
     def reset(self) -> None:
         """Drops residuals and momentum buffers. Compressors retake SGD's momentum. Collective."""

@@ -20,9 +20,8 @@ from ..._arrays import Array
 from ..._exchange import checkpoint as _checkpoint
 from ..._exchange import muon as _muon
 from ..._exchange.fetch import Fetched
-from ..._exchange.kept import Options, Planned
+from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.sizes import Slices
-from ..._exchange.undo import UndoableExchange
 from ..._library import WaitingGradient
 from ..._output import Log, warn
 from ..._tensors import ELEMENT_TYPES, array_of
@@ -40,6 +39,7 @@ class Declared(NamedTuple):
     dtype: torch.dtype
     position: int
     owner: int = -1  # the only rank that receives the result, or -1 for all ranks
+    undoes_momentum: bool = False  # as in Planned
 
 
 def bytes_of(saved: Tensor) -> Array:
@@ -100,7 +100,7 @@ def _planned(one: Declared, device: torch.device) -> Planned:
     if not one.dtype.is_floating_point or one.dtype not in ELEMENT_TYPES:
         raise ValueError(f"{one.name}: gradients of {one.dtype} are not supported")
     kind = tuple(one.shape), ELEMENT_TYPES[one.dtype], one.position
-    return Planned(one.name, *kind, device.type != "cpu", one.owner)
+    return Planned(one.name, *kind, device.type != "cpu", one.owner, "", one.undoes_momentum)
 
 
 def _memory_of(tensor: Tensor, declared: Declared, device: torch.device) -> Array:
@@ -193,7 +193,6 @@ class Exchange:
         is_probe: If True, the log, the metrics and tersum-status do not take it for training.
         """
         self._options = Options(
-            by_host=True,
             bucket_bytes=bucket_bytes,
             relay_sums=relay_sums,
             sums_on_gpus=sums_on_gpus,
@@ -206,7 +205,7 @@ class Exchange:
         self._backend, self._choice, self.device = backend, choice, device
         self.members = Members(backend, "wrap the model again, and call compress() for the new one")
         self._plan: tuple[list[Declared], bool, float] = ([], False, 0.0)
-        self._kept = self.kept = UndoableExchange()
+        self._kept = self.kept = KeptExchange()
         self._for_muon: set[str] = set()  # the names of the gradients that Muon takes
         self.loaded_step = 0  # the step of the most recently loaded state
         self._entry = _RecorderEntry(backend, 0)
@@ -310,6 +309,16 @@ class Exchange:
         self.plan([])
         self.plan(*plan)
 
+    @translated()
+    def drop_state(self) -> list[dict[str, Tensor]]:
+        """Does what KeptExchange.drop_state() does, and returns flat fp32 tensors. Collective."""
+        self._apply_next_step()
+        _devices.release_cached_memory(self.device)
+        with _devices.on_device(self.device):
+            owed = self._kept.drop_state()
+        as_tensor = functools.partial(torch.frombuffer, dtype=torch.float32)
+        return [{name: as_tensor(values) for name, values in one.items()} for one in owed]
+
     def forget(self) -> None:
         """Makes the next change of plan start without residuals, if it comes before any other use.
 
@@ -389,6 +398,12 @@ class Exchange:
     def scale_residuals(self, factor: float) -> None:
         """Multiplies the residuals by `factor`. Call it on all ranks, between steps."""
         self._kept.scale_residuals(factor)
+
+    @translated()
+    def set_loss_scale(self, *scales: float) -> None:
+        """Reports these loss scales in turn, so that the state follows. Call it on all ranks."""
+        for scale in scales:
+            self._kept.set_loss_scale(scale)
 
     @translated()
     def save(self) -> Tensor:

@@ -60,6 +60,9 @@ class Partitions(Takeover):
         for one in self.sums:
             one.exchange.scale_residuals(factor)
 
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Does nothing, since these exchanges get the scale with each step's gradients."""
+
     def statistics(self) -> dict[str, int]:
         """Returns the counters of Reducer.statistics()."""
         return self.counters.read(self.steps, self.exchanges())

@@ -316,7 +316,7 @@ class Reducer:
             return
         if self._is_stateful and (watches or scaler is not None):
             outside = getattr(self._source, "outside_backends", [])
-            self._scales = Scales([*self._backends, *outside], self._source.scale_residuals)
+            self._scales = Scales([*self._backends, *outside], self._source)
             # FSDP1's source itself follows the scaler that it is given, and its own clipping.
             self._scales.scaler = None if is_fsdp1(model) else scaler
             self._trained = [one for one in model.parameters() if one.requires_grad]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -18,6 +18,14 @@ _NO_LIMIT = 1e4  # with a max_norm this large a program only reads the norm, per
 _NUMBERS = ("unclipped", "versions", "has_clipped", "due")  # in history(), before "clipping"
 
 
+class Scaled(Protocol):
+    """Holds residuals. Source describes the methods."""
+
+    def scale_residuals(self, factor: float) -> None: ...
+
+    def set_loss_scale(self, before: float, now: float) -> None: ...
+
+
 class Scales:
     """Rescales one model's residuals when the loss scale changes or gradients are clipped.
 
@@ -30,14 +38,13 @@ class Scales:
     _versions: int  # the number of weight versions that backward passes have seen
     _version: int | None  # the last of these versions in this process
 
-    def __init__(self, backends: Sequence[Backend], rescale: Callable[[float], None]) -> None:
+    def __init__(self, backends: Sequence[Backend], residuals: Scaled) -> None:
         """Starts without a history. Set the attribute `scaler` to follow a GradScaler.
 
         backends: An all-reduce on each in turn must reach all ranks of the model.
-        rescale: A function that multiplies the residuals by the factor that it is given.
         """
         self.scaler: Any = None
-        self._rescale, self._clipping = rescale, Clipping(backends)
+        self._residuals, self._clipping = residuals, Clipping(backends)
         self._has_clipped = False
         self.load(None)
 
@@ -94,21 +101,17 @@ class Scales:
         return self._has_clipped
 
     def follow(self, with_clipping: bool = True) -> None:
-        """Multiplies the residuals by the change in loss scale since the last call.
-
-        Call it on all ranks, between backward passes.
+        """Reports the loss scale, if that is new. Call it on all ranks, between backward passes.
 
         with_clipping: If True, the factor that limit() has noted is applied too, and then reset.
         """
-        factor = 1.0
-        if with_clipping:
+        if with_clipping and self._due != 1:
             factor, self._due = self._due, 1.0
-        if self.scaler is not None:
-            scale = self.scaler.get_scale()
-            factor *= scale / (self._loss_scale or scale)
-            self._loss_scale = scale
-        if factor != 1:
-            self._rescale(factor)
+            self._residuals.scale_residuals(factor)
+        scale = None if self.scaler is None else self.scaler.get_scale()
+        if scale and (scale != self._loss_scale or not self._is_reported):
+            before, self._loss_scale, self._is_reported = self._loss_scale or scale, scale, True
+            self._residuals.set_loss_scale(before, scale)
 
     def save(self) -> dict[str, Any]:
         """Returns the loss scale and the clipping history that go with the current residuals."""
@@ -137,7 +140,7 @@ class Scales:
         only if `state` says so. An empty dict means a run that resumes without a saved history.
         """
         saved = state or {}
-        self._loss_scale = saved.get("loss_scale")
+        self._loss_scale, self._is_reported = saved.get("loss_scale"), False
         self._due = saved.get("due", 1.0)
         self._unclipped = int(saved.get("unclipped", 0))
         self._stretch = 1.0  # the factor by which this step's max_norm is raised

@@ -56,6 +56,12 @@ class Source(Protocol):
     def scale_residuals(self, factor: float) -> None:
         """Multiplies the residuals by `factor`. Call it on all ranks, between steps."""
 
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Reports the scale of the next gradients. Call it on all ranks, between steps.
+
+        `before` is that of the state, which exchanges do not know after a load.
+        """
+
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Returns this rank's state as uint8 tensors by name, and the velocities by name.
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ...._exchange.undo import UndoableExchange
+from ...._exchange.kept import KeptExchange
 from ..._errors import translated
 from ..._private_fsdp import PostBackward
 from ..._replicas import local
@@ -24,7 +24,7 @@ class Way(enum.Enum):
     DROP = enum.auto()  # Its residuals become zero, so the earlier ones are lost.
 
 
-def _undo(exchange: UndoableExchange, way: Way) -> None:
+def _undo(exchange: KeptExchange, way: Way) -> None:
     """Takes back the steps of an exchange since its mark. It may be collective."""
     with translated():
         if way is Way.ROLL_BACK:
@@ -52,11 +52,11 @@ class Parts:
         """Returns the part's exchanges."""
         return [self.source.sums[part].exchange]
 
-    def _stateful(self, part: int) -> list[UndoableExchange]:
+    def _stateful(self, part: int) -> list[KeptExchange]:
         """Returns those of them that have residuals."""
         return [one.kept for one in self._exchanges(part) if one.is_stateful]
 
-    def _unapplied(self, part: int) -> list[UndoableExchange]:
+    def _unapplied(self, part: int) -> list[KeptExchange]:
         """Returns those of them that have made steps since their mark."""
         return [one for one in self._stateful(part) if one.unapplied]
 
@@ -162,7 +162,7 @@ class DdpParts(Parts):
         """Makes a part of each parameter whose gradient the Source may send."""
         super().__init__(source, [[one] for one in source._names])
         self._average = source._average
-        self._kept: UndoableExchange = self._average.exchange.kept
+        self._kept: KeptExchange = self._average.exchange.kept
         self._index = {one: part for part, (one,) in enumerate(self.parameters)}
         self._passes: dict[int, int] = {}  # of the open parts, without the last pass
         self._is_mixed = False  # Some results since the exchange's mark were used.
@@ -203,7 +203,6 @@ class DdpParts(Parts):
                 self._kept.commit_without([self._average.index[one] for one in parameters])
         else:
             _undo(self._kept, way)
-        self._average.undo_velocities(None if way is Way.DROP else parameters)
         if is_whole and way is Way.ROLL_BACK and self.source._watch is not None:
             self.source._watch.forget()
 
@@ -223,4 +222,4 @@ class DdpParts(Parts):
             self._kept.mark()
         self._kept.keeps_copy = keeps_copy and not self._is_mixed
         self._kept.is_unapplied = functools.partial(is_unapplied, range(len(self.parameters)))
-        self._average.mark([self.parameters[part][0] for part in kept], measures)
+        self._average.measure(measures)

@@ -160,8 +160,7 @@ class PieceSums:
         norms: If given, it collects the gradients' norms before and after the exchange.
         """
         if not self._works:
-            if self._scale not in (0, scale):
-                self.exchange.scale_residuals(scale / self._scale)
+            self.exchange.set_loss_scale(self._scale, scale)
             self._scale, self._norms = scale, norms
             self._companions.begin_step()
         elif self.has_skipped and gradients:

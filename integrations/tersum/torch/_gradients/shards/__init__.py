@@ -268,6 +268,11 @@ class Shards:
         for stage in self._settled_stages():
             stage.scale_residuals(factor)
 
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Reports the scale of the next gradients. Call it between steps."""
+        for stage in self._settled_stages():
+            stage.set_loss_scale(before, now)
+
     def statistics(self) -> dict[str, int]:
         """Waits for gradients in flight, and returns the counters of Reducer.statistics()."""
         self._settled_stages()

@@ -315,6 +315,16 @@ class Stage:
         """
         for exchange in self.exchanges():
             exchange.scale_residuals(factor)
+        self._scale_held(factor)
+
+    def set_loss_scale(self, before: float, now: float) -> None:
+        """Reports a loss scale to the exchanges, and lets the values that wait follow it."""
+        for exchange in self.exchanges():
+            exchange.set_loss_scale(before, now)
+        self._scale_held(now / before)
+
+    def _scale_held(self, factor: float) -> None:
+        """Multiplies the values that wait for a later gradient by `factor`."""
         for held in self._pending, self._carried:
             held.update({index: values * factor for index, values in held.items()})
 
