@@ -3,6 +3,8 @@
 import json
 import os
 import re
+import shlex
+import shutil
 import signal
 import subprocess
 
@@ -101,6 +103,23 @@ def test_the_agent_reads_settings_as_the_ranks_do_and_needs_no_library_of_theirs
     assert 'TERSUM_PORT_RANGE: "9-x" is not allowed' in output
     needed = subprocess.run(["ldd", TERSUM_RUN], capture_output=True, text=True, check=True).stdout
     assert not re.search("libtersum|libuc[pst]|libcuda", needed)
+
+
+def test_agent_and_ranks_take_the_library_path_on_a_host_with_an_unfit_cpp_library(site):
+    needed = subprocess.run(["ldd", TERSUM_RUN], capture_output=True, text=True, check=True).stdout
+    library = re.search(r"libstdc\+\+\S* => (\S+)", needed)[1]
+    (folder := site.folder / "it's `my` $HOME/a=b").mkdir(parents=True)
+    shutil.copy(library, folder)
+    site.b.run(f"touch unfit; mount --bind unfit {shlex.quote(library)}")
+    program = ("--", TERSUM_RUN, "--version")
+    output = site.launch(TERSUM_RUN, "-n1", "-Hb", *program, LD_LIBRARY_PATH="").end(passes=False)
+    assert "libstdc++" in output and "a folder of your LD_LIBRARY_PATH" in output
+    version = subprocess.check_output(program[1:], text=True)
+    job = site.launch(TERSUM_RUN, "-n1", "-Hb", *program, LD_LIBRARY_PATH=folder)
+    assert job.end() == f"[0] {version}"
+    given = ("--env", f"LD_LIBRARY_PATH={folder}")
+    job = site.launch(TERSUM_RUN, "-n1", "-Hb", *given, "printenv", "LD_LIBRARY_PATH")
+    assert job.end() == f"[0] {folder}\n"
 
 
 def test_a_host_that_says_why_it_cannot_start_gets_no_other_blame(site):

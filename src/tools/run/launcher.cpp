@@ -36,6 +36,14 @@ bool stays_here(std::string_view variable) {
          std::ranges::any_of(names, [&](const char* name) { return variable.starts_with(name); });
 }
 
+/// The LD_LIBRARY_PATH that the ranks get from us, which is empty if they get none.
+std::string library_path_of(const JobOptions& job) {
+  std::string path = inherited("LD_LIBRARY_PATH", "");
+  for (const auto& [name, value] : job.environment)
+    if (name == "LD_LIBRARY_PATH") path = value;
+  return path;
+}
+
 /// The launcher's view of one host.
 struct Agent {
   explicit Agent(const Host& its_host) : host(its_host) {}
@@ -118,7 +126,7 @@ void Launcher::start_agents() {
     start["variables"] = host.is_local ? Message::array() : to_bytes(variables);
     Agent& agent = agents_.emplace_back(host);
     agent.remote = std::make_unique<Remote>(
-        loop_, relay_, start_agent(host, launch_.ssh), job_.host_timeout,
+        loop_, relay_, start_agent(host, launch_.ssh, library_path_of(job_)), job_.host_timeout,
         [this, &agent](const Message& message) { on_message(agent, message); });
     agent.remote->send(start);
   }
@@ -208,7 +216,8 @@ void Launcher::explain_end(const std::string& name, int code) {
                "Check its name, that ssh knows its key, and that it accepts yours");
   } else if (!has_started_) {
     relay_.say("cannot start ranks on " + name + ". Each host needs this directory, and " +
-               launch_.version + " at the same path");
+               launch_.version + " at the same path. Libraries that its system lacks must be " +
+               "in a folder of your LD_LIBRARY_PATH there");
   } else if (code == kHostLost) {
     relay_.say("lost the connection to " + name);
   } else if (exit_code_ == 0 && interrupts_ == 0) {

@@ -21,9 +21,20 @@ std::string quoted_for_shell(const std::string& text) {
   return quoted + "'";
 }
 
+/// The loader reads LD_LIBRARY_PATH before the agent can be sent any variable, and ssh carries
+/// none. The login's own folders stay behind ours. Its shell may be csh, which has another syntax.
+std::string remote_command(const std::string& program, const std::string& library_path) {
+  if (library_path.empty()) return "exec " + quoted_for_shell(program) + " --agent";
+  const std::string script =
+      R"(export LD_LIBRARY_PATH="$1${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"; exec "$0" --agent)";
+  return "exec /bin/sh -c " + quoted_for_shell(script) + " " + quoted_for_shell(program) + " " +
+         quoted_for_shell(library_path);
+}
+
 }  // namespace
 
-Child start_agent(const Host& host, const std::vector<std::string>& ssh_options) {
+Child start_agent(const Host& host, const std::vector<std::string>& ssh_options,
+                  const std::string& library_path) {
   const std::string program = std::filesystem::read_symlink("/proc/self/exe");
   ChildOptions options;
   options.pipe_stdin = true;
@@ -33,7 +44,7 @@ Child start_agent(const Host& host, const std::vector<std::string>& ssh_options)
   options.command = {"ssh", "-T", "-oBatchMode=yes", "-oControlMaster=no"};
   options.command.insert(options.command.end(), ssh_options.begin(), ssh_options.end());
   options.command.insert(options.command.end(),
-                         {"--", host.name, "exec " + quoted_for_shell(program) + " --agent"});
+                         {"--", host.name, remote_command(program, library_path)});
   // If all processes here get a signal, ssh must live to carry it to the ranks.
   options.ignored_signals.assign(kForwarded.begin(), kForwarded.end());
   return start_child(options);

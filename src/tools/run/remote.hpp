@@ -20,7 +20,9 @@
 namespace tersum::tools {
 
 /// Starts the agent of a host, through ssh with these options unless it is this machine.
-Child start_agent(const Host& host, const std::vector<std::string>& ssh_options);
+/// On another host, it looks for its libraries first in the folders of `library_path`.
+Child start_agent(const Host& host, const std::vector<std::string>& ssh_options,
+                  const std::string& library_path);
 
 /// Exchanges messages with an agent, and prints what else ssh and the login write.
 class Remote {
