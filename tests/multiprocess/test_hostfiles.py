@@ -40,6 +40,9 @@ def hostfile(tmp_path):
         "localhost Slots = 3 max_slots=8",
         "localhost count=1\nlocalhost cpu=1\nlocalhost slots=0\n[::1]",
         "::1 slots=3",
+        "// rack 1, left\nlocalhost slots=2//two\nlocalhost // slots=7",
+        "/* away:\r\nnode9 slots=4 **/ localhost slots=2 /**/ localhost /*/ node8 */",
+        "localhost:1 # /* a\nlocalhost:1 // /* b\n/* # */ localhost:1 /* // */",
     ],
 )
 def test_a_hostfile_gives_its_slots_however_it_is_saved(hostfile, text):
@@ -60,6 +63,8 @@ def test_a_hostfile_gives_its_slots_however_it_is_saved(hostfile, text):
         ("localhost slots=4 max_slots=2", "more slots than max_slots"),
         ("localhost port=22", "--ssh-port"),
         ("::1:2", "in brackets"),
+        ("^localhost", "'^' excludes no host here"),
+        ("+n0", "in place of its relative position"),
         ("slots=2", "'slots=2' is no host name"),
         ("local\u2013host", "is no host name"),
         ("-me@localhost", "'-me' is no user name"),
@@ -70,6 +75,11 @@ def test_an_entry_that_could_be_misread_is_refused(hostfile, entry, cause):
     assert cause in refusal(9, f"--hosts={entry}")
     message = refusal(9, hostfile(f"localhost\r\n\r\n{entry}\r\n"))
     assert "hosts, line 3: " in message and cause in message
+
+
+def test_errors_name_their_line_behind_comments(hostfile):
+    assert "line 4: 'localhost 4'" in refusal(1, hostfile("// a\n/* b\n\n*/ localhost 4\n"))
+    assert "line 2: no '*/' ends this comment" in refusal(1, hostfile("localhost\n/* a\nb\n"))
 
 
 def test_a_list_may_have_blanks_users_and_addresses():

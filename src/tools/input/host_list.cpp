@@ -86,6 +86,8 @@ class Entry {
 
   /// Reads "[USER@]HOST[:SLOTS]". An address of IPv6 needs no brackets if a word gives the slots.
   void take_host(std::string_view host) {
+    if (host.starts_with('^')) refuse("'^' excludes no host here, so delete that host's entries");
+    if (host.starts_with('+')) refuse("give the host's name in place of its relative position");
     if (const std::size_t at = host.rfind('@'); at != std::string_view::npos) {
       take_user(host.substr(0, at));
       host.remove_prefix(at + 1);
@@ -122,6 +124,41 @@ class Entry {
   std::optional<int> slots_, most_slots_;
 };
 
+/// The text between comments and line ends, with the number of its line.
+struct Piece {
+  std::string_view text;
+  std::ptrdiff_t line;
+};
+
+std::string place_of(const std::string& path, std::ptrdiff_t line) {
+  return path + ", line " + std::to_string(line) + ": ";
+}
+
+/// As in Open MPI, every comment ends an entry, and no comment begins inside another.
+std::vector<Piece> without_comments(std::string_view text, const std::string& path) {
+  std::vector<Piece> pieces;
+  for (std::ptrdiff_t line = 1; !text.empty();) {
+    const auto ends_entry = [](std::string_view rest) {
+      return rest.empty() || rest.starts_with('\n') || rest.starts_with('#') ||
+             rest.starts_with("//") || rest.starts_with("/*");
+    };
+    std::size_t size = 0;
+    while (!ends_entry(text.substr(size))) ++size;
+    pieces.push_back({text.substr(0, size), line});
+    text.remove_prefix(size);
+    const bool is_block = text.starts_with("/*");
+    const std::size_t end = is_block ? text.find("*/", 2) : text.find('\n');
+    if (end == std::string_view::npos) {
+      if (!is_block) break;
+      throw Error(Code::InvalidArgument, place_of(path, line) + "no '*/' ends this comment");
+    }
+    const std::string_view skipped = text.substr(0, end + (is_block ? 2 : 1));
+    line += std::ranges::count(skipped, '\n');
+    text.remove_prefix(skipped.size());
+  }
+  return pieces;
+}
+
 }  // namespace
 
 std::vector<ListedHost> parse_host_list(std::string_view list) {
@@ -134,15 +171,12 @@ std::vector<ListedHost> parse_host_list(std::string_view list) {
 }
 
 std::vector<ListedHost> read_hostfile(const std::string& path) {
-  std::istringstream lines(
-      plain_text(read_file(path, kMostHostfileMiB, "give one line for each host"), path));
+  const std::string text =
+      plain_text(read_file(path, kMostHostfileMiB, "give one line for each host"), path);
   std::vector<ListedHost> hosts;
-  int number = 0;
-  for (std::string line; std::getline(lines, line);) {
-    ++number;
-    const auto entry = compressors::trim(std::string_view(line).substr(0, line.find('#')));
-    if (entry.empty()) continue;
-    hosts.push_back(Entry(entry, path + ", line " + std::to_string(number) + ": ").host());
+  for (const Piece& piece : without_comments(text, path)) {
+    const auto entry = compressors::trim(piece.text);
+    if (!entry.empty()) hosts.push_back(Entry(entry, place_of(path, piece.line)).host());
   }
   if (hosts.empty()) throw Error(Code::InvalidArgument, path + " names no host");
   return hosts;

@@ -19,7 +19,8 @@ struct ListedHost {
 /// Without slots, a host has its max_slots, or else one. Throws Error InvalidArgument for all else.
 std::vector<ListedHost> parse_host_list(std::string_view list);
 
-/// Reads a file or pipe of up to 1 MiB with such an entry on each line, and comments after '#'.
+/// Reads a file or pipe of up to 1 MiB with such an entry on each line. It skips Open MPI's
+/// comments: after `#` or `//`, and between `/*` and `*/`.
 std::vector<ListedHost> read_hostfile(const std::string& path);
 
 }  // namespace tersum::tools
