@@ -53,9 +53,19 @@ def store_of(group: dist.ProcessGroup) -> dist.Store:
     return dist.distributed_c10d._world.pg_map[group][1]
 
 
+def common_name(backend: str) -> str:
+    """Returns "nccl" for each of PyTorch's backends for NCCL, and any other name as it is.
+
+    In PyTorch 2.16 the backend "nccl" calls itself "nccl2". There are also "nccl-lazy" and
+    "nccl-legacy".
+    """
+    return "nccl" if backend.startswith("nccl") else backend
+
+
 def backend_names(group: dist.ProcessGroup) -> dict[torch.device, str]:
-    """Returns the names of a group's backends, by device type."""
-    return {device: one.name() for device, one in zip(group._device_types, backends_of(group))}
+    """Returns the common_name() of each of a group's backends, by device type."""
+    names = (common_name(backend.name()) for backend in backends_of(group))
+    return dict(zip(group._device_types, names))
 
 
 def options_of(group: dist.ProcessGroup) -> list[Any]:
@@ -83,11 +93,11 @@ def has_met(group: dist.ProcessGroup) -> bool:
     """
     is_lazy = os.environ.get("TORCH_GLOO_LAZY_INIT", "0").lower() in ("1", "y", "yes", "t", "true")
     for backend in backends_of(group):
-        name = backend.name()
+        name = common_name(backend.name())
         if name == "tersum" or (name == "gloo" and not is_lazy):
             return True
         with suppress(AttributeError, RuntimeError):  # not every backend for NCCL can tell
-            if name.startswith("nccl") and (
+            if name == "nccl" and (
                 backend._get_sequence_number_for_group() > 0
                 or (group.bound_device_id is not None and backend._is_initialized())
             ):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from tersum import _torch_private
 from tersum.torch._attach.lines import rdma
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, run, train, wrapped
 
@@ -105,6 +106,17 @@ def test_an_active_rdma_port_is_named_if_all_hosts_have_one_and_the_backend_igno
     said = run(beside_ports, states, interface, auto=LEAN).said
     line = "tersum: Gloo sends over eth0, although the RDMA port rxe0:1 is active: check"
     assert TAKEN in said and said.count(line) == said.count("RDMA") - count == count
+
+
+def beside_ports_under_the_name(rank, name):
+    type(_torch_private.backends_of(dist.group.WORLD)[0]).name = lambda _: name
+    beside_ports(rank, [ACTIVE, ACTIVE], "eth0")
+
+
+def test_a_job_on_nccl_is_not_advised_to_use_nccl():
+    said = run(beside_ports_under_the_name, "nccl2", auto=LEAN).said
+    assert "tersum: NCCL sends over eth0" in said
+    assert "can use NCCL" not in said and "nccl2" not in said
 
 
 def test_the_advice_on_rdma_follows_the_cause(monkeypatch, tmp_path):

@@ -6,6 +6,7 @@ import pytest
 import torch
 from launching import launch, reported_bytes
 from places import PROGRAMS
+from tersum.torch._launcher import backends
 
 pytestmark = pytest.mark.one_case_in_ci
 
@@ -43,6 +44,12 @@ def test_the_programs_backend_stays_unless_all_calls_are_handed_over(tmp_path):
     assert kept.hashes == handed.hashes
     assert "no model uses it" not in kept.output
     assert "compression saves no time over shared memory" in kept.output
+
+
+def test_all_calls_are_handed_over_from_each_backend_for_nccl_and_from_no_other():
+    ours = ["nccl", "NCCL", "nccl2", "nccl-lazy", "nccl-legacy", "cpu:gloo,cuda:nccl2"]
+    others = ["mpi", "ucc", "xccl2", "fake", "cpu:mpi,cuda:nccl2"]
+    assert list(filter(backends._is_replaced, ours + others)) == ours
 
 
 def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):

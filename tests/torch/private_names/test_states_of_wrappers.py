@@ -248,6 +248,7 @@ def backend(name, calls=0, is_initialized=False, seconds=None):
         (Group(cpu=backend("mpi")), "0", False, False),
         (Group(cuda=backend("nccl"), cpu=backend("gloo")), "0", True, True),
         (Group(cuda=backend("nccl", calls=1)), "0", True, True),
+        (Group(cuda=backend("nccl2", calls=1)), "0", True, True),
         (Group(cuda=backend("nccl", is_initialized=True)), "0", False, True),
         (Group("cuda:0", cuda=backend("nccl")), "0", False, True),
         (Group("cuda:0", cuda=backend("nccl", is_initialized=True)), "0", True, True),
@@ -259,6 +260,13 @@ def test_backends_tell_whether_ranks_have_connected_and_kernels_may_wait(
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", is_lazy)
     assert _torch_private.has_met(group) == has_met
     assert _beside.is_of_other_library(group) == is_foreign
+
+
+@pytest.mark.parametrize("name", ["nccl", "nccl2", "nccl-lazy", "nccl-legacy"])
+def test_every_backend_for_nccl_has_one_name(name):
+    assert _torch_private.common_name(name) == "nccl"
+    names = _torch_private.backend_names(Group(cpu=backend("gloo"), cuda=backend(name)))
+    assert list(names.values()) == ["gloo", "nccl"]
 
 
 def test_a_group_has_the_longest_timeout_of_its_backends_or_that_of_its_store():

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ... import _patches
+from ... import _patches, _torch_private
 from ..._exchange.sizes import host_id
 from ..._output import Log
 from .. import _marks, _rendezvous, _votes
@@ -32,7 +32,8 @@ class _OtherBackendError(Exception):
 
 def _is_replaced(backend: Any) -> bool:
     """Returns whether `backend` names only NCCL or Gloo, also as in "cpu:gloo,cuda:nccl"."""
-    return set(re.sub(r"\w+:", "", str(backend).lower()).split(",")) <= {"nccl", "gloo"}
+    names = re.sub(r"\w+:", "", str(backend).lower()).split(",")
+    return set(map(_torch_private.common_name, names)) <= {"nccl", "gloo"}
 
 
 def _with_tersum(is_default: bool, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
