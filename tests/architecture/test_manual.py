@@ -53,3 +53,13 @@ def test_commands(tmp_path, page):
     path = os.pathsep.join([*map(str, folders), os.environ["PATH"]])
     for block in blocks(page, "sh"):
         assert run("bash", "-eu", "-c", block, cwd=tmp_path, PATH=path).stdout
+
+
+def test_the_manual_has_the_setting_and_the_release_with_which_torchtitan_is_tried():
+    recipe = (ROOT / "tests/starters/programs/titan_recipe.py").read_text()
+    (setting,) = re.findall(r"config\.(training\.\w+_graphs = True)", recipe)
+    pins = (ROOT / "tests/starters/requirements/torchtitan.txt").read_text()
+    (release,) = re.findall(r"torchtitan==([\d.]+)\.\*", pins)
+    guide = (ROOT / "docs/guide/frameworks.md").read_text()
+    assert f"`{setting}` in the recipe | {release} |" in guide
+    assert f"`{setting}`" in (ROOT / "docs/reference/pytorch.md").read_text()

@@ -59,6 +59,6 @@ def tiny():
     dist.barrier = lambda *arguments, device_ids=None, **more: barrier(*arguments, **more)
     config = llama3_debugmodel(seq_len=8)
     config.hf_assets_path = "model"
-    config.training.disable_cuda_graphs = True
+    config.training.disable_accelerator_graphs = True
     config.optim.optimizer.optimizers[0].lr = 2e-5
     return config
