@@ -30,7 +30,7 @@ endif()
 set_source_files_properties(delta/differences.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # This file and the folder base stay apart, so that tersum-status can use them without linking the rest and its GPU code.
 set_source_files_properties(session/secret_file.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-tersum_unity_by_folder(tersum_runtime api+planner+session collectives+engine+monitor delta+exchange+named+sums
+tersum_unity_by_folder(tersum_runtime api+kept+planner+session collectives+engine+monitor delta+exchange+named+sums
   elastic+parameters+sync)
 target_include_directories(tersum_runtime PUBLIC $<BUILD_INTERFACE:${TERSUM_ROOMS_DIR}/src>)
 target_compile_definitions(tersum_runtime PRIVATE TERSUM_BUILD_TYPE="${CMAKE_BUILD_TYPE}"

@@ -1,7 +1,7 @@
 #include "tersum/gradient_exchange.hpp"
 
 #include "compressors/feedback.hpp"
-#include "src/api/exchange/kept_exchange.hpp"
+#include "src/kept/kept_exchange.hpp"
 #include "src/base/rethrow.hpp"
 
 namespace tersum {

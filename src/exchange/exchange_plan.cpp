@@ -13,7 +13,6 @@
 #include "compressors/wire/hash.hpp"
 #include "src/base/config.hpp"
 #include "src/exchange/sizes/device_sizes.hpp"
-#include "src/exchange/states/dropping.hpp"
 
 namespace tersum {
 namespace {

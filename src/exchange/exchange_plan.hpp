@@ -57,6 +57,10 @@ struct PlannedGradient : Gradient {
 /// Returns whether its compressor is a dense quantiser that keeps no state, and is no mere cast.
 bool is_quantised_without_state(const PlannedGradient& gradient);
 
+/// Returns what stands in for the gradient's method under ExchangeOptions::without_state. It is
+/// in states/dropping.cpp.
+std::shared_ptr<const Compressor> method_without_state(const PlannedGradient& gradient);
+
 /// Returns a new state of the gradient's method or reducer in host memory, or null if it keeps none.
 std::unique_ptr<CompressorState> state_on_host(const Compressor& compressor,
                                                const PlannedGradient& gradient);

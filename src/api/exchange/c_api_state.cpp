@@ -3,9 +3,8 @@
 
 #include "src/api/c_api.hpp"
 
-using tersum::GradientExchange;
-using tersum::c_api::required;
-using tersum::c_api::with;
+using namespace tersum;         // NOLINT: the functions below are this file's purpose
+using namespace tersum::c_api;  // NOLINT
 
 int tersum_exchange_set_loss_scale(tersum_exchange_t* exchange, double scale) {
   return with(exchange, [&](GradientExchange& kept) { kept.set_loss_scale(scale); });
@@ -22,8 +21,8 @@ int tersum_exchange_set_velocity(tersum_exchange_t* exchange, size_t index, cons
 int tersum_exchange_get_progress(const tersum_exchange_t* exchange,
                                  tersum_exchange_progress_t* progress) {
   return with(exchange, [&](const GradientExchange& kept) {
-    auto& result = tersum::c_api::sized(required(progress, "progress"), "progress");
-    const tersum::ExchangeProgress now = kept.progress();
+    auto& result = sized(required(progress, "progress"), "progress");
+    const ExchangeProgress now = kept.progress();
     result.unapplied = now.unapplied;
     result.loss_scale = kept.loss_scale().value_or(0);
     result.is_open = now.is_open ? 1 : 0;
@@ -72,7 +71,7 @@ int tersum_exchange_take_owed(tersum_exchange_t* exchange, size_t index, float* 
 }
 
 int tersum_exchange_create_empty(tersum_exchange_t** exchange) {
-  return tersum::c_api::guarded([&] {
+  return guarded([&] {
     auto& result = required(exchange, "exchange");
     result = new tersum_exchange;
   });
@@ -83,14 +82,14 @@ int tersum_exchange_replan(tersum_exchange_t* exchange, tersum_comm_t* comm,
                            const tersum_exchange_options_t* options) {
   return with(exchange, [&](GradientExchange& kept) {
     kept.replan(required(comm, "comm").communicator,
-                tersum::c_api::gradients_of(gradients, gradient_count),
-                tersum::c_api::exchange_options_of(options), false);
+                gradients_of(gradients, gradient_count),
+                exchange_options_of(options), false);
   });
 }
 
 int tersum_exchange_release(tersum_exchange_t* exchange, int64_t linger_ms) {
   return with(exchange,
-              [&](GradientExchange& kept) { kept.release(tersum::c_api::fetch_time(linger_ms)); });
+              [&](GradientExchange& kept) { kept.release(fetch_time(linger_ms)); });
 }
 
 int tersum_exchange_close(tersum_exchange_t* exchange) {
@@ -100,7 +99,7 @@ int tersum_exchange_close(tersum_exchange_t* exchange) {
 int tersum_exchange_keep(tersum_exchange_t* exchange, const void* const* data, const size_t* bytes,
                          size_t count) {
   return with(exchange, [&](GradientExchange& kept) {
-    kept.keep(tersum::c_api::views_of(data, bytes, count));
+    kept.keep(views_of(data, bytes, count));
   });
 }
 

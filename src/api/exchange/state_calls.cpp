@@ -1,5 +1,5 @@
 // The calls of GradientExchange for what outlives a step or a plan.
-#include "src/api/exchange/kept_exchange.hpp"
+#include "src/kept/kept_exchange.hpp"
 #include "src/base/rethrow.hpp"
 
 namespace tersum {

@@ -20,9 +20,6 @@ bool keeps_values(const PlannedGradient& gradient);
 /// Returns whether the training would become another one without what the gradient's method keeps.
 bool defines_update(const PlannedGradient& gradient);
 
-/// Returns what stands in for the gradient's method under ExchangeOptions::without_state.
-std::shared_ptr<const Compressor> method_without_state(const PlannedGradient& gradient);
-
 /// For each key, the addends to its gradient in the next applied updates, in their order.
 using Owed = std::map<std::string, std::deque<std::vector<float>>>;
 

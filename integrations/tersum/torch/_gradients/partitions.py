@@ -22,6 +22,8 @@ class Partitions(Takeover):
     It is the Source behind their Reducer, and keeps neither the model nor any parameter alive.
     """
 
+    outside_scale = 1.0  # that of a GradScaler which the framework does not know
+
     def __init__(
         self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None
     ) -> None:
@@ -61,7 +63,10 @@ class Partitions(Takeover):
             one.exchange.scale_residuals(factor)
 
     def set_loss_scale(self, before: float, now: float) -> None:
-        """Does nothing, since these exchanges get the scale with each step's gradients."""
+        """Follows a scaler that the framework's own scale, which each step reports, lacks."""
+        self.outside_scale = now
+        if now != before:
+            self.scale_residuals(now / before)
 
     def statistics(self) -> dict[str, int]:
         """Returns the counters of Reducer.statistics()."""

@@ -1,4 +1,4 @@
-#include "src/api/exchange/kept_exchange.hpp"
+#include "src/kept/kept_exchange.hpp"
 
 #include <algorithm>
 #include <cmath>
