@@ -3,10 +3,9 @@
 #include <algorithm>
 #include <array>
 #include <bit>
-#include <cstring>
+#include <cstdint>
 
 #include "compressors/kernels/convert.hpp"
-#include "transport/control/frames.hpp"
 
 namespace tersum::parameters {
 namespace {
@@ -47,33 +46,21 @@ Sample read_sample(LetterReader& letter) {
   return sample;
 }
 
-std::uint64_t origin_of(const Config& config, const Sample& first) {
-  namespace control = transport::control;
-  LetterWriter letter;
-  letter.text(config.job);
-  write(letter, first);
-  const control::Digest digest =
-      control::hmac_sha256(control::as_bytes(config.secret),
-                           {control::as_bytes("tersum origin"), control::as_bytes(letter.take())});
-  std::uint64_t origin = 0;
-  std::memcpy(&origin, digest.data(), sizeof(origin));
-  return origin | 1;
-}
-
 bool FinishedJob::has_ended_with(const Sample& weights, const Sample& values) const {
   return is_rounded_from(weights, values) || is_rounded_from(weights, pulled);
 }
 
 std::string FinishedJob::text() const {
   LetterWriter letter;
-  letter.number(origin);
+  letter.number(0);  // 2.0.0 kept a hash of the job's first weights here
   write(letter, pulled);
   return letter.take();
 }
 
 FinishedJob FinishedJob::parse(std::string_view text) {
   LetterReader letter(text);
-  return {.origin = letter.number(), .pulled = read_sample(letter)};
+  static_cast<void>(letter.number());
+  return {.pulled = read_sample(letter)};
 }
 
 }  // namespace tersum::parameters

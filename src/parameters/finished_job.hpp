@@ -2,14 +2,12 @@
 #pragma once
 
 #include <cstddef>
-#include <cstdint>
 #include <span>
 #include <string>
 #include <string_view>
 #include <vector>
 
 #include "src/base/letter.hpp"
-#include "tersum/config.hpp"
 
 namespace tersum::parameters {
 
@@ -23,12 +21,8 @@ Sample sample_of(const float* values, std::size_t count, std::size_t parts);
 void write(LetterWriter& letter, const Sample& sample);
 Sample read_sample(LetterReader& letter);
 
-/// Returns a hash of a job's secret, its name and the sample of its first weights. It is never 0.
-std::uint64_t origin_of(const Config& config, const Sample& first);
-
 struct FinishedJob {
-  std::uint64_t origin = 0;  ///< 0: not known
-  Sample pulled;             ///< what worker 0 has pulled last; the others may have pushed since
+  Sample pulled;  ///< what worker 0 has pulled last; the others may have pushed since
 
   /// Whether `weights` are the server's `values` or those pulled last, maybe rounded to 16 bits.
   bool has_ended_with(const Sample& weights, const Sample& values) const;

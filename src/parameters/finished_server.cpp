@@ -6,7 +6,7 @@
 namespace tersum::parameters {
 
 /// The server would replace the weights of a new job by those of the finished one. So worker 0 must
-/// bring the last weights, or be the same job again: the same secret, name and first weights.
+/// bring the last weights.
 bool Server::may_enter(const SessionPtr& session, const Sample& weights) {
   const auto now = Clock::now();
   Worker& worker = workers_[session->worker];
@@ -18,13 +18,7 @@ bool Server::may_enter(const SessionPtr& session, const Sample& weights) {
     if (!session->is_held) refuse(*session, 0, refusal_of_new_job());
     return false;
   }
-  const bool goes_on = finished_->has_ended_with(weights, store_->sample());
-  if (goes_on || finished_->origin == origin_of(config_, weights)) {
-    if (!goes_on) {
-      log_.warn(
-          "a finished job starts again, with the same secret and first weights, and goes on from "
-          "its last weights");
-    }
+  if (finished_->has_ended_with(weights, store_->sample())) {
     // As at the first start, or the first worker would step without the others.
     for (std::size_t i = 0; i < workers_.size(); ++i) {
       workers_[i].until = now + config_.join_timeout;

@@ -286,7 +286,6 @@ void Server::open(const SessionPtr& session, LetterReader& letter) {
   }
   session->process = process;
   if (!may_enter(session, weights) || !take_place(session)) return;
-  if (session->worker == 0) origin_ = origin_of(config_, weights);
   if (store_->last(session->worker) < known || (has_seen_values && !store_->has_values()))
     return refuse(*session, 0,
                   {Code::InvalidState, "the parameter server at " + address_ +
@@ -378,7 +377,7 @@ void Server::leave(const SessionPtr& session) {
   workers_[worker].until = {};
   note(Say::Go, worker);
   if (store_->is_deserted() && store_->has_values())
-    set_finished(FinishedJob{origin_, store_->pulled_sample()});
+    set_finished(FinishedJob{.pulled = store_->pulled_sample()});
   on_end(session, {});
 }
 

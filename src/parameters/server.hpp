@@ -127,7 +127,6 @@ class Server {
   std::vector<SessionPtr> sessions_;
   std::vector<Question> questions_;
   bool any_came_ = false;
-  std::uint64_t origin_ = 0;  ///< of the job that runs
   std::optional<FinishedJob> finished_;
 
   std::mutex mutex_;

@@ -101,6 +101,7 @@ class ParameterServers(unittest.TestCase):
             worker.process.stdout.close()
         for name in "ab":
             self.assertEqual(self.servers[name].end(), 0)
+            (self.folder / f"{name}.finished").unlink(missing_ok=True)  # The reader has no weights.
             self.start_server(name)
         reader = self.worker(0, "read")
         reader.read()

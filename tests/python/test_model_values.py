@@ -92,10 +92,10 @@ class Servers(unittest.TestCase):
     def test_a_server_ends_after_its_worker_and_leaves_the_values_in_its_file(self):
         found = []
         with tempfile.TemporaryDirectory() as folder:
-            for _ in range(2):
+            for first in (8, 9):
                 server = tersum.ParameterServer("127.0.0.1", Path(folder, "state"))
                 with mock.patch.dict(os.environ, TERSUM_SERVERS=server.address):
-                    worker = tersum.ParameterClient({"a": array("f", [8])}, "add")
+                    worker = tersum.ParameterClient({"a": array("f", [first])}, "add")
                 worker.push("a", array("f", [1]))
                 found += worker.pull("a", array("f", [0])).wait()
                 self.assertFalse(server.wait(0))

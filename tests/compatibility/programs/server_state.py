@@ -37,6 +37,7 @@ def serve(steps, after_step=lambda step: None):
 def main(mode, folder):
     if mode == "save":
         serve([0, 1])  # these steps will be in the file, and the next two in the log
+        Path("server.finished").unlink(missing_ok=True)
 
         def keep(step):
             for name in FILES if step == 3 else ():

@@ -68,10 +68,10 @@ TEST_F(ServedJobs, ANewJobDoesNotGetTheModelOfAFinishedOne) {
   EXPECT_THAT(run(100, "first"), refused);
   EXPECT_THAT(run(100, "second"), refused);
   EXPECT_THAT(run(4, "second"), refused);
-  EXPECT_THAT(run(4, "first"), Each("8"));    // the same job again
-  EXPECT_THAT(run(8, "second"), Each("10"));  // from the last weights
+  EXPECT_THAT(run(4, "first"), refused);     // a seeded script with the same secret
+  EXPECT_THAT(run(6, "second"), Each("8"));  // from the last weights
   for (const char* name : {"one.finished", "two.finished"}) std::filesystem::remove(folder_ / name);
-  EXPECT_THAT(run(100, "third"), Each(AnyOf("11", "12")));
+  EXPECT_THAT(run(100, "third"), Each(AnyOf("9", "10")));
 }
 
 TEST_F(ServedJobs, AJobThatHasFailedResumes) {

@@ -77,7 +77,8 @@ def test_a_finished_job_goes_on_only_from_its_last_weights(job, tmp_path):
             return job(one_step, first, backend=None, environment=variables, timeout=60)
 
     last, _ = run(1.0)
-    assert all("model of a finished job" in one and "new state file" in one for one in run(5.0))
+    for first in (5.0, 1.0):  # A seeded script has the same first weights again.
+        assert all("a finished job" in one and "new state file" in one for one in run(first))
     assert run(last) == [pytest.approx(0.8, abs=0.004)] * 2
 
 
