@@ -56,8 +56,9 @@ class LoopWatch:
         self._listen(_patches.BACKWARD, self.look)
         self._listen(_patches.AFTER_BACKWARD, self._after_backward)
         self._listen(_patches.SCALED_STEP, self._evidence.note_scaled_step)
-        self._listen(_patches.BEFORE_UPDATE, self.before_update)
-        self._listen(_patches.AFTER_STEP, self._after_step)
+        # A compiled step must be seen too. PyTorch's optimizers break the graph anyway.
+        self._undo.callback(_patches.BEFORE_UPDATE.add_method(self.before_update))
+        self._undo.callback(_patches.AFTER_STEP.add_method(self._after_step))
 
     def _listen(self, patch: _patches.Patch, method: Callable[..., Any]) -> None:
         """Has the patched function call `method`, except where torch.compile() traces it."""
@@ -129,17 +130,17 @@ class LoopWatch:
             self._evidence.sample_weights(anew=True)
 
     @torch.no_grad()
-    def before_update(self, optimizer: Any, scale: float | None = None) -> None:
+    def before_update(self, optimizer: Any, scale: Callable[[], float] | None = None) -> None:
         """Notes that an optimizer is about to apply its gradients, and adds what is owed to them.
 
         Further calls before after_update() change nothing, unless the gradients were in flight.
 
-        scale: The loss scale that the gradients still have. A fused optimizer knows it itself.
+        scale: Returns the loss scale that the gradients still have. A fused optimizer knows it.
         """
         if not (held := self._evidence.held_by(optimizer)):
             return
         if self._delivery is not None:
-            own = getattr(optimizer, "grad_scale", None) if scale is None else scale
+            own = getattr(optimizer, "grad_scale", None) if scale is None else scale()
             self._delivery.before_update(optimizer, held, 1.0 if own is None else float(own))
         elif self.has_state:
             self._evidence.before_update(optimizer, held)

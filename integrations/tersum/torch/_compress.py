@@ -247,7 +247,8 @@ def compress(
         sent uncompressed.
     follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
         saved and restored with the optimizer's state. A backward pass whose gradients are cleared
-        without a step is undone. False turns this off and patches nothing in PyTorch.
+        without a step is undone, and a loop that may not apply each other pass once goes on without
+        residuals. False turns this off and patches nothing in PyTorch.
     accumulation: With "local", the gradients of a sharded model cross the link only in the last
         micro-batch of a step. Until then each host keeps its sum in pinned memory, or on its GPUs
         with "local:share=gpu". If it is empty, TERSUM_TORCH_ACCUMULATION decides, and without that

@@ -5,6 +5,7 @@ All other private names are in tersum/_torch_private.py. Each function has a tes
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -41,12 +42,23 @@ def parameters_in(unit: ShardedUnit) -> list[ShardedParameter]:
     return found
 
 
-def parameters_by_module(model: Any) -> dict[str, list[Tensor]]:
-    """Returns what optimizers get of each flat parameter of FSDP1, by its module's name."""
+def flats_by_module(model: Any) -> dict[str, Any]:
+    """Returns the flat parameters of FSDP1, by the names of their modules."""
     wrapped = set(model.fsdp_modules(model))
     handles = {name: one._handle for name, one in model.named_modules() if one in wrapped}
-    flats = {name: one.flat_param for name, one in handles.items() if one is not None}
-    return {name: list(flat._params or [flat]) for name, flat in flats.items()}
+    return {name: one.flat_param for name, one in handles.items() if one is not None}
+
+
+def parameters_inside(flat: Any) -> list[Tensor]:
+    """Returns what optimizers get of a flat parameter of FSDP1."""
+    return list(flat._params or [flat])
+
+
+def offsets_in(flat: Any) -> dict[str, int]:
+    """Returns where each parameter begins in a flat parameter of FSDP1, by its name in there."""
+    starts = itertools.accumulate(flat._numels_with_padding, initial=0)
+    offsets = (at for at, is_padding in zip(starts, flat._is_padding_mask) if not is_padding)
+    return dict(zip(flat._fqns, offsets, strict=True))
 
 
 def mesh_of(unit: ShardedUnit) -> Any:

@@ -1,79 +1,21 @@
 """Gradients that a program clears never reach the weights, and those that it uses are all kept."""
 
-import contextlib
-import functools
 import warnings
 
 import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
-from small_models import Side, Sums, flat, pickled, sgd
+from lettered_loops import CLEARS, TINY, Run
+from small_models import pickled, sgd
+from tersum._loops import Doubt
 from tersum.torch import _launcher
-from tersum.torch._gradients import cleared
-from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.utils import clip_grad_value_
 
 pytestmark = pytest.mark.on_gpus
 
-TINY, RANDOM = "preset:tiny", "randomk:ratio=0.05+ef"
-HALF = torch.arange(4096) % 2  # Only passes that are cleared have a gradient at the even places.
-WRAPPERS = {
-    "ddp": Side.ddp,
-    "views": lambda side, net: side.ddp(net, gradient_as_bucket_view=True),
-    "unused": lambda side, net: side.ddp(net, find_unused_parameters=True),
-    "fsdp2": Side.shard,
-    "fsdp1": lambda side, net: FullyShardedDataParallel(net, device_id=side.device),
-    "original": lambda side, net: FullyShardedDataParallel(
-        net, device_id=side.device, use_orig_params=True
-    ),
-}
-CLEARS = {
-    "optimizer": lambda run: run.optimizer.zero_grad(),
-    "zeros": lambda run: run.optimizer.zero_grad(set_to_none=False),
-    "model": lambda run: run.model.zero_grad(),
-    "none": lambda run: [setattr(p, "grad", None) for p in run.parameters],
-    "data": lambda run: [p.grad.data.zero_() for p in run.parameters if p.grad is not None],
-}
-
-
-class Run:
-    """A compressed model, whose loop is written as letters."""
-
-    def __init__(self, rank, kind="ddp", spec=TINY, make=sgd, clear="model", **options):
-        self.side, self.clear, self.count = Side(rank), CLEARS[clear], 0
-        self.model = WRAPPERS[kind](self.side, Sums())
-        self.parameters = list(self.model.parameters())
-        self.optimizer = make and make(self.model)
-        if options.pop("is_given", False):
-            options["optimizer"] = self.optimizer
-        self.reducer = spec and tt.compress(self.model, spec, **options)
-        self.update = make and self.optimizer.step
-
-    def loss(self):
-        self.count += 1
-        a, b = self.side.random(self.count, 2, 4096) * HALF.to(self.side.device)
-        return self.model(a, b)
-
-    def play(self, letters):
-        """b: a true pass, n: one in no_sync(), x: a false one, s: a step, z: a clearing."""
-        for letter in letters:
-            if letter in "bn":
-                with self.model.no_sync() if letter == "n" else contextlib.nullcontext():
-                    self.loss().backward()
-            elif letter == "x":
-                self.model(*(9 + self.side.random(0, 2, 4096))).backward()
-            elif letter == "s":
-                self.update()
-            elif letter == "z":
-                self.clear(self)
-        return self.weights()
-
-    def weights(self):
-        if isinstance(self.model, FullyShardedDataParallel):
-            with FullyShardedDataParallel.summon_full_params(self.model):
-                return flat(self.model.parameters())
-        return flat(self.parameters)
+RANDOM = "randomk:ratio=0.05+ef"
 
 
 def as_without_false_passes(rank, letters, **options):
@@ -126,32 +68,10 @@ def optimizers(rank):
     got = Run(rank)
     tt.overlap(got.optimizer, got.model)
     assert torch.equal(got.play("zbsx" * 4 + "zbs"), Run(rank).play("zbs" * 5))
-    assert not Run(rank).play("bsz" * 20 + "xxzbszbs")[::2].any()  # It has no copy by then.
 
 
 def test_it_is_undone_with_any_optimizer(job):
     job(optimizers)
-
-
-def by_hand(run, through_data, rate=0.1):
-    with torch.no_grad():
-        for one in run.parameters:
-            (one.data if through_data else one).sub_(one.grad, alpha=rate)
-
-
-def with_masters(run):
-    masters = [one.detach().clone() for one in run.parameters]
-    optimizer = torch.optim.SGD(masters, 0.1)
-
-    def update():
-        optimizer.param_groups[0]["lr"] = 0.1 * (run.count % 2 == 0)
-        for master, one in zip(masters, run.parameters):
-            master.grad = one.grad.clone()
-        optimizer.step()
-        for master, one in zip(masters, run.parameters):
-            one.data.copy_(master)
-
-    return update
 
 
 def in_backward(run):
@@ -174,27 +94,34 @@ def two_optimizers(run):
     return update
 
 
-def line_search(run):
-    optimizer = torch.optim.LBFGS(run.parameters, max_iter=3, lr=1e-3)
-    return lambda: optimizer.step(lambda: (run.play("zb"), torch.tensor(-1.0 * run.count))[1])
+def compiled(run):
+    return torch.compile(lambda: run.optimizer.step(), backend="eager")
 
 
-def later_by_hand(run):
-    return lambda: run.optimizer.step() if run.count < 20 else by_hand(run, True)
+def attacked(run):
+    """A second pass is added to the first, with weights that are shifted for it."""
+
+    def update():
+        run.parameters[0].data.add_(1)
+        run.play("b")
+        run.parameters[0].data.sub_(1)
+        run.optimizer.step()
+
+    return update
+
+
+def in_turns(run):
+    optimizers = run.optimizer, sgd(run.model)
+    return lambda: optimizers[run.count % 2].step()
 
 
 def ordinary(rank):
     loops = [
-        ("ddp", None, lambda run: lambda: by_hand(run, True), "bsz" * 6),
-        ("ddp", sgd, lambda run: lambda: by_hand(run, True), "bsz" * 6),
-        ("ddp", sgd, later_by_hand, "bsz" * 26),
-        ("ddp", None, lambda run: lambda: by_hand(run, False, 0.1 * (run.count % 2)), "bsz" * 9),
-        ("fsdp2", None, lambda run: lambda: by_hand(run, False), "bbsz" * 4),
-        ("fsdp1", None, lambda run: lambda: by_hand(run, True), "bsz" * 4),
-        ("ddp", None, with_masters, "bsz" * 10),
         ("fsdp2", None, in_backward, "b" * 5),
         ("ddp", None, two_optimizers, "bs" * 10),
-        ("ddp", None, line_search, "s" * 4),
+        ("ddp", sgd, compiled, "bsz" * 3),
+        ("ddp", sgd, attacked, "bsz" * 3),
+        ("ddp", sgd, in_turns, "bsz" * 5),
         ("ddp", None, lambda run: None, "bz" * 6),
         *[(kind, sgd, lambda run: run.update, "bbbsz" * 19) for kind in ("views", "original")],
     ]
@@ -207,6 +134,7 @@ def ordinary(rank):
             states.append([weights, run.reducer.state_dict()["exchange"]])
             if kind in ("fsdp1", "original"):  # The norms for clipping are in that state.
                 states[-1].pop()
+            assert run.reducer.has_state, f"loop {number}"
             run.reducer.close()
             del run
         torch.testing.assert_close(*states, rtol=0, atol=0, msg=f"loop {number}")
@@ -225,6 +153,7 @@ def scaled(rank):
             for step in range(9):
                 run.play("z")
                 scaler.scale(run.loss() * (torch.inf if step % 2 else 1)).backward()
+                scaler.unscale_(run.optimizer)
                 scaler.step(run.optimizer)
                 if has_false_passes:
                     scaler.scale(run.model(*run.side.random(0, 2, 4096))).backward()
@@ -303,11 +232,26 @@ def test_clamping_the_weights_is_no_update(job):
     job(clamping)
 
 
-def shrinking(run):
-    for _ in range(6):
-        run.play("zbsx")
-        for one in run.parameters:
-            one.data.mul_(0.9)
+def clipping(rank):
+    """PyTorch's own functions may write to the gradients after a cleared pass."""
+    clips = {
+        "ddp": lambda run: torch.nn.utils.clip_grad_norm_(run.parameters, 1),
+        "views": lambda run: torch.nn.utils.clip_grad_value_(run.parameters, 0.1),
+        "unused": lambda run: clip_grad_value_(run.parameters, 0.1),
+        "fsdp2": lambda run: torch.nn.utils.clip_grad_norm_(run.parameters, 1),
+        "original": lambda run: run.model.clip_grad_norm_(1),
+    }
+    for kind, clip in clips.items():
+        run = Run(rank, kind)
+        for _ in range(4):
+            run.play("xzb")
+            clip(run)
+            weights = run.play("sz")
+        assert run.reducer.has_state and weights.any() and not weights[::2].any(), kind
+
+
+def test_clipping_is_no_doubt(job):
+    job(clipping)
 
 
 def unequal(run):
@@ -318,45 +262,31 @@ def steps_alone(run):
     run.play("bszb" + "s" * dist.get_rank() + "zbszbs")
 
 
-def without_optimizer(run):
-    run.update = lambda: by_hand(run, True)
-    run.play("zbsx" * 6)
-
-
-def doubting(rank):
-    for loop, options, reason in (
-        (unequal, {}, "only some ranks"),
-        (unequal, {"clear": "data"}, "only some ranks"),
-        (unequal, {"kind": "fsdp2"}, "only some ranks"),
-        (steps_alone, {}, "only some ranks"),
-        (without_optimizer, {"make": None}, "no optimizer is seen"),
-        (shrinking, {}, "change by other means"),
+def disagreeing(rank):
+    for loop, options in (
+        (unequal, {}),
+        (unequal, {"clear": "data"}),
+        (unequal, {"kind": "fsdp2"}),
+        (steps_alone, {}),
     ):
-        run = Run(rank, **options)
-        with pytest.raises(cleared.Doubt, match=f"{reason}.*no_sync"):
-            loop(run)
-        assert loop is not without_optimizer or not run.weights()[::2].any()
+        with pytest.raises(Doubt, match="only some ranks"):
+            loop(Run(rank, **options))
 
 
-def test_a_doubt_is_an_error_on_all_ranks(job):
-    job(doubting)
+def test_ranks_that_clear_differently_all_get_an_error(job):
+    job(disagreeing)
 
 
 def launched(rank):
     right = Run(rank).play("zbs" * 5)
     _launcher.install()
     assert torch.equal(Run(rank, spec=None).play("zbsx" * 5), right)
-    for kind in "ddp", "fsdp2":
-        run = Run(rank, kind, spec=None, make=None)
-        run.update = functools.partial(by_hand, run, kind == "ddp")
-        before = run.play("zbsx" * 6 + "zb")
-        assert not before[::2].any()
-        assert flat(one.grad for one in run.parameters)[1::2].all()  # Nothing is held back.
+    unequal(Run(rank, spec=None))
 
 
-def test_an_unchanged_script_goes_on_uncompressed_in_a_doubt(job, capfd):
+def test_an_unchanged_script_gets_no_error(job, capfd):
     job(launched, backend="gloo", device="cpu", environment={"TERSUM_COMPRESSOR": TINY})
-    assert capfd.readouterr().err.count("go uncompressed from now on") == 2
+    assert capfd.readouterr().err.count("goes on without error feedback") == 1
 
 
 def stateless(rank):

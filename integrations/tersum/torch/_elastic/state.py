@@ -46,8 +46,8 @@ def _found_on_the_heap(optimizers: list[Optimizer]) -> tuple[list[Any], list[Gra
     Returns the two lists, without schedulers that are inside another, as in a SequentialLR. It runs
     the garbage collector first.
 
-    This is Tersum's one search of the heap. An optimizer knows neither, programs make them before
-    elastic(), and a joining rank needs them before any has stepped, so no hook sees them.
+    An optimizer knows neither, programs make them before elastic(), and a joining rank needs them
+    before any has stepped, so no hook sees them.
     """
     gc.collect()
     kinds = LRScheduler, ReduceLROnPlateau, GradScaler

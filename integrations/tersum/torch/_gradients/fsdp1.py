@@ -24,6 +24,7 @@ from ..._tensors import add_rounded
 from .. import _groups
 from .._budget import Budget, budget_of
 from .._counters import Hosts, all_reduce_bytes
+from .._private_parameters import offsets_in
 from .._weights import delta_spec_of, require_same
 from .._weights.fsdp1 import replace_all_gathers
 from .clipping import Clipping
@@ -75,12 +76,8 @@ class Unit:
         self.names = [without_wrappers(f"{name}.{inner}") for inner in flat._fqns]
         self.places: dict[str, slice] = {}  # each parameter's slice of the exchanged vector
         self.pieces: list[Piece] = []
-        offsets, offset = [], 0
-        for size, is_padding in zip(flat._numels_with_padding, flat._is_padding_mask):
-            offsets += [] if is_padding else [offset]
-            offset += size
-        self.shard_size = -(-offset // self.shards)
-        for parameter, shape, offset in zip(self.names, flat._shapes, offsets):
+        self.shard_size = -(-sum(flat._numels_with_padding) // self.shards)
+        for parameter, shape, offset in zip(self.names, flat._shapes, offsets_in(flat).values()):
             self._add(Piece(parameter, 0, tuple(shape), self.handle._reduce_dtype), offset)
 
     def _add(self, whole: Piece, offset: int) -> None:
@@ -408,7 +405,9 @@ def _clipping_with(partitions: Partitions, clip: Callable[..., Tensor]) -> Calla
         It adjusts `max_norm` for the residuals that the gradients contain, and may scale the
         remaining residuals down afterwards. See clipping.py.
         """
+        partitions.note_rewrite(False)
         norm = clip(partitions.clipping.limit(max_norm), norm_type)
+        partitions.note_rewrite(True)
         partitions.follow_clipping(float(max_norm), float(norm))
         return norm
 

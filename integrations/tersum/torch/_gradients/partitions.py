@@ -38,7 +38,8 @@ class Partitions(Takeover):
         self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
         self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
         self.before_reduction: Callable[[], None] = lambda: None  # of all ranks, under FSDP1
-        self.watch_passes: Callable[[], None] = lambda: None  # has DeepSpeed's cleared ones undone
+        self.watch_passes: Callable[[], None] = lambda: None  # starts the rule for DeepSpeed's loop
+        self.note_rewrite: Callable[[bool], None] = lambda _: None  # around FSDP1's clipping
 
     @property
     def steps(self) -> int:

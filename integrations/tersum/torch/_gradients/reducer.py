@@ -62,7 +62,7 @@ class Reducer:
         self._boundary = boundary.Boundary(model)
         self._scales: Scales | None = None
         self._rollback: Rollback | None = None
-        self._cleared: cleared.ClearedPasses | None = None
+        self._cleared: cleared.Passes | None = None
         self._are_scales_due = False  # A sharded model has put _follow_scales() off.
         self._trained: list[Tensor] = []
         self._versions: dict[Tensor, int] = {}  # of the trained parameters, at DDP's last exchange
@@ -185,7 +185,8 @@ class Reducer:
         If not, as with preset:lean, saving `step` is enough. On a closed reducer it may raise
         ValueError.
         """
-        return self._is_stateful or any(one.is_stateful for one in self._open_source().exchanges())
+        is_known = self._is_stateful and not is_deepspeed(self._model())  # It may have dropped it.
+        return is_known or any(one.is_stateful for one in self._open_source().exchanges())
 
     @property
     def step(self) -> int:
@@ -337,14 +338,24 @@ class Reducer:
         if self._rollback is not None and sees_loads:
             for handle in self._rollback.watch(model, [] if self._is_stateful else optimizers):
                 self._undo.callback(handle.remove)
-        if watches and self._is_stateful:  # Then all optimizers of the process count.
-            self._cleared = cleared.watch(model, self._source, self._backends, optimizers)
-            self._undo.callback(weakly(self._cleared.close))
-            self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
-            self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
+        if watches and self._is_stateful:
+            self._watch_loop(model, optimizers)
         if self._scales is not None or self._rollback is not None:
             hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
             self._undo.callback(hook.remover(model.register_forward_pre_hook(hook, prepend=True)))
+
+    def _watch_loop(self, model: Any, optimizers: Sequence[Any]) -> None:
+        """Starts to follow all optimizers of the process, and the rule for loops. Collective."""
+        assert self._rollback is not None
+        self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
+        self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
+        self._listen(_patches.AFTER_STEP, self._rollback.note_step)
+        source: Any = self._source
+        self._cleared = cleared.watch(model, source, self._backends, optimizers)
+        if self._cleared is not None:
+            self._undo.callback(weakly(self._cleared.close))
+            if is_fsdp1(model):
+                source.note_rewrite = weakly(self._cleared.note_rewrite)
 
     def _listen(self, patch: _patches.Patch, method: Callable[..., Any]) -> None:
         """Makes each call of the PyTorch function of `patch` also call `method`, until close().
@@ -385,7 +396,7 @@ class Reducer:
         model = self._model()
         if self._scales is None or model is None or set(parameters).isdisjoint(model.parameters()):
             return max_norm
-        if self._is_uneven:
+        if self._is_uneven or not self._is_stateful:
             return max_norm  # ranks that have run out of inputs do not clip
         known = next((one for one in parameters if one in self._versions), None)
         if known is not None and self._versions[known] != _torch_private.version_of(known):
@@ -431,8 +442,12 @@ class Reducer:
         return self._follow_scales()
 
     def _undo_cleared(self) -> None:
-        """Takes back the backward passes whose gradients the program has cleared. Collective."""
-        if self._cleared is not None and (passes := self._cleared.begin_pass()):
+        """Undoes the passes that were cleared, or drops the state in a doubt. Collective."""
+        if self._cleared is None:
+            return
+        passes = self._cleared.begin_pass()
+        self._is_stateful = self._cleared.has_state
+        if passes:
             self._first_step -= passes
             if self._scales is not None:
                 self._scales.forget_passes(passes)

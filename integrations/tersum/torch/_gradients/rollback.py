@@ -2,7 +2,8 @@
 
 The residuals then belong to discarded steps. A rollback is a load_state_dict() of the model on all
 ranks, together with one of its optimizer or with a new optimizer. Loading weights alone is no
-rollback, because programs do that for other reasons, such as evaluating a moving average.
+rollback, because programs do that for other reasons, such as evaluating a moving average. Nor is a
+load between an exchanged backward pass and the next optimizer step, as in MAML.
 
 One rank may load alone. So all ranks vote once in each step, where they exchange gradients anyway.
 A rank that has loaded nothing knows the outcome, and does not wait for it.
@@ -82,6 +83,7 @@ class Rollback:
         Call it when the residuals have been restored too, and so match the loaded weights.
         """
         self._has_stepped = False
+        self._awaits_step = False  # No optimizer has stepped since the last exchanged pass.
         self._before: list[int] | None = None  # the hashes before a load, or [] if they are unknown
         self._step: int | None = None  # the optimizer's step, if it was loaded or is new
 
@@ -117,6 +119,11 @@ class Rollback:
         if self._has_stepped and not set(self._parameters).isdisjoint(parameters_of(optimizer)):
             self._step = steps_of([optimizer])
 
+    def note_step(self, optimizer: Any, *_: Any) -> None:
+        """Forgets a load of the weights, if this is the first step after an exchanged pass."""
+        if self._awaits_step and not set(self._parameters).isdisjoint(parameters_of(optimizer)):
+            self._awaits_step, self._before = False, None
+
     def check(self, restore: Callable[[bool], None] | None) -> int | None:
         """Returns the optimizers' highest step count after a rollback, and otherwise None.
 
@@ -143,7 +150,8 @@ class Rollback:
         if muon is not None and not lacks_muon:
             muon.look(self._backends)
         is_rollback = has_changed and not has_stayed and self._has_stepped
-        self._has_stepped, self._before, self._step = True, None, None
+        self._has_stepped = self._awaits_step = True
+        self._before = self._step = None
         return step if is_rollback else None
 
     def watch(self, model: Any, optimizers: Iterable[Any]) -> list[Any]:

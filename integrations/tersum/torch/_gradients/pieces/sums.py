@@ -293,6 +293,12 @@ class PieceSums:
                 if share := shares.get(self._planned[index].owner):
                     self._norms.add_arrived(values, share / self._scale**2)
 
+    def drop_state(self) -> list[dict[Piece, Tensor]]:
+        """Does what Exchange.drop_state() does, by piece and without the scale. Collective."""
+        pieces, scale = {one.name: one for one in self._planned}, self._scale or 1.0
+        updates = self.exchange.drop_state()
+        return [{pieces[name]: values / scale for name, values in one.items()} for one in updates]
+
     def save(self) -> dict[str, Tensor]:
         """Returns this rank's state as uint8 tensors by name, of the same sizes in every step."""
         return self._state(self.name, self._planned)

@@ -114,6 +114,7 @@ class Stage:
         self._pending: dict[int, Tensor] = {}  # results that arrived when it had no gradient
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
         self._unplaced: Tensor | None = None  # a state without a layout, saved for other parameters
+        self._has_dropped_state = False
         self._repack(compressible_in(unit))
         for pack in self._packs:
             pack.plan()
@@ -205,6 +206,8 @@ class Stage:
             settle()
         for vectors in tasks:
             vectors.plan(whole.dtype, sums)
+            if self._has_dropped_state and vectors.exchange.kept.remembers:  # It is a new one.
+                vectors.drop_state()
             if self._is_numbered:
                 vectors.exchange.set_step(self._first_step + self.steps - 1)
             blocks = [self._block(whole, present, columns, run) for run in vectors.runs]
@@ -327,6 +330,15 @@ class Stage:
         """Multiplies the values that wait for a later gradient by `factor`."""
         for held in self._pending, self._carried:
             held.update({index: values * factor for index, values in held.items()})
+
+    def drop_state(self) -> dict[int, Tensor]:
+        """Goes on without state, and returns the sum that it owes of each shard. Collective."""
+        self._has_dropped_state, owed = True, dict[int, Tensor]()
+        for vectors in (*self._packs, *self._alone.values()):
+            factor = 1 if vectors.exchange.sums else self._backend.size()
+            for index, values in vectors.drop_state().items():
+                owed[index] = values * factor + owed.get(index, 0)
+        return owed
 
     def save(self) -> Parts:
         """Returns this rank's state as uint8 tensors, under the keys that saved.py lists.

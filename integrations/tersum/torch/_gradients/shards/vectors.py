@@ -12,6 +12,7 @@ from ..._compressed import COMPRESSIBLE
 from ..._private_fsdp import ShardedUnit
 from ..exchange import Declared, Exchange, about
 from .cuts import Run
+from .saved import pieces
 
 
 class Vectors:
@@ -90,6 +91,18 @@ class Vectors:
         """
         vectors = [row for rows in zip(*(block.unbind() for block in blocks)) for row in rows]
         return self.exchange.submit(range(len(vectors)), vectors)
+
+    def drop_state(self) -> dict[int, Tensor]:
+        """Goes on without state, and returns what it owes of each parameter's shard. Collective.
+
+        The values are averages, unless the exchange sums.
+        """
+        owed = {}
+        for update in self.exchange.drop_state():
+            for name, run in zip(self._names, self.runs, strict=True):
+                if (values := update.get(f"{name}[{self._unit.shard}]")) is not None:
+                    owed.update(pieces(values, run, self._unit.sizes))
+        return owed
 
     def load(self, saved: Tensor) -> None:
         """Plans the exchange, and replaces its residuals and step by saved ones. Collective.

@@ -95,3 +95,5 @@ class AllReduce(Engine):
         self._sums.wait()
         for name, gradient in gradients.items():
             self._division.end(values[name], gradient)
+        if self._cleared is not None:
+            self._cleared.note_gradients()

@@ -18,7 +18,7 @@ from ..._budget import budget_of
 from ..._counters import Hosts
 from ..._deepspeed import averages, bytes_in_flight, has_partitions, is_stage3
 from ..._weights import zero as weights
-from ..cleared import ClearedPasses
+from ..cleared import Passes, passes_of
 from ..clipping import Clipping
 from ..forward import weakly
 from ..local import signs
@@ -109,7 +109,7 @@ class Engine:
     # or its link would be the only busy one. With two hosts, the payloads wait in host memory.
     _comes_by_owner = False
     _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
-    _cleared: ClearedPasses | None = None
+    _cleared: Passes | None = None
     _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
@@ -152,10 +152,11 @@ class Engine:
         self._may_explain = self._backend.rank() == 0
 
     def _watch_passes(self) -> None:
-        """Starts to undo the backward passes whose gradients the program clears."""
+        """Starts to apply the rule for loops. Collective."""
         if is_stage3(self._engine) or not has_partitions(self._engine):
-            self._parts = EngineParts(self._engine, self.partitions)
-            self._cleared = ClearedPasses(self._parts, [self._backend], [])
+            self._parts = EngineParts(self._engine, self.partitions, self._names)
+            self._cleared = passes_of(self._parts, [self._backend], [])
+        if self._cleared is not None:
             self.partitions.at_close.callback(weakly(self._cleared.close))
 
     def accumulate_locally(self, spec: str) -> None:
@@ -311,6 +312,13 @@ class Engine:
             return 0.0
         return float(getattr(self._optimizer, "clip_grad", self._engine.gradient_clipping()))
 
+    def _loss_scale(self) -> float:
+        """Returns the factor by which DeepSpeed has multiplied the loss."""
+        scaler = getattr(self._optimizer, "torch_autocast_gradscaler", None) or getattr(
+            self._engine, "torch_autocast_z0_gradscaler", None
+        )
+        return float(scaler.get_scale() if scaler else getattr(self._optimizer, "loss_scale", 1))
+
     def _submit(self, gradients: dict[str, Tensor]) -> None:
         """Starts to sum flat gradients in place across ranks. They are given by parameter name.
 
@@ -321,12 +329,8 @@ class Engine:
             self._parts.is_cleared = False
             if self._sums.is_between_steps:
                 self.partitions.forget_steps(self._cleared.begin_pass())
-        scaler = getattr(self._optimizer, "torch_autocast_gradscaler", None) or getattr(
-            self._engine, "torch_autocast_z0_gradscaler", None
-        )
-        scale = scaler.get_scale() if scaler else getattr(self._optimizer, "loss_scale", 1)
         norms = self.partitions.clipping.norms if self._max_norm() > 0 else None
-        self._sums.submit(gradients, float(scale) / self._division.after, norms)
+        self._sums.submit(gradients, self._loss_scale() / self._division.after, norms)
 
     def _step(self, *arguments: Any, **keywords: Any) -> None:
         """Runs DeepSpeed's _take_model_step(), the optimizer step, with these arguments.
@@ -336,7 +340,8 @@ class Engine:
         """
         self._complete()
         if self._cleared is not None:
-            self._cleared.evidence.note_step()
+            self._cleared.before_update(self._parts, self._loss_scale)
+            self._cleared.note_rewrite(is_done=False)  # DeepSpeed unscales and clips in its step.
         engine, optimizer, max_norm = self._engine, self._optimizer, self._max_norm()
         limit = self.partitions.clipping.limit(max_norm) if max_norm > 0 else max_norm
         if hasattr(optimizer, "clip_grad"):
@@ -345,5 +350,7 @@ class Engine:
             clipping = replaced(engine._config, gradient_clipping=limit)
         with clipping if max_norm > 0 else contextlib.nullcontext():
             self._take_step(*arguments, **keywords)
+        if self._cleared is not None:
+            self._cleared.after_update(self._parts, bool(getattr(optimizer, "overflow", False)))
         self.partitions.follow_clipping(max_norm)
         self.partitions.applied_steps = self.partitions.steps
