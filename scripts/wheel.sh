@@ -49,9 +49,10 @@ for python in "${torches[@]}"; do
   "$python" -c 'import torch' || fail "--torch needs a Python that has PyTorch, and $python has none"
 done
 
+# The Python of conda-forge holds OpenSSL at 3.
 packages=("gxx_impl_$platform=16" "sysroot_$platform=2.28"
   libboost-devel=1.91 libhwy=1.4 zstd spdlog=1.17 fmt nlohmann_json cli11 openssl=3
-  'cmake>=4.4' ninja pkg-config ccache python=3.12 pip scikit-build-core auditwheel patchelf wheel)
+  cmake=4.4 ninja ccache python=3.15 pip scikit-build-core auditwheel patchelf wheel)
 # CUDA 12 runs on drivers from 550 on, beside any build of PyTorch. CUDA 13 would need 580. Its nvcc takes g++ up to 14.
 cuda_packages=("gxx_impl_$platform=14" "sysroot_$platform=2.28"
   cuda-version=12.9 cuda-nvcc-impl cuda-cudart-static cuda-nvtx-dev cuda-driver-dev)
@@ -91,7 +92,7 @@ echo "GROUP(\"$oldest/lib/libstdc++.so.6\" \"$("$compiler-g++" -print-file-name=
 
 unset CFLAGS CXXFLAGS CUDAFLAGS CPATH LIBRARY_PATH PKG_CONFIG_PATH CUDA_PATH
 export CC=$compiler-gcc CXX=$compiler-g++ CUDAHOSTCXX=$cuda/bin/${compiler##*/}-g++ CUDAARCHS=${CUDAARCHS:-all}
-export LDFLAGS="-L$work/link -Wl,--as-needed,--allow-shlib-undefined" PKG_CONFIG_LIBDIR=$tools/lib/pkgconfig
+export LDFLAGS="-L$work/link -Wl,--as-needed,--allow-shlib-undefined"
 options=(-DTERSUM_CUDA=ON -DTERSUM_SPDLOG_HEADER_ONLY=ON
   "-DCMAKE_PREFIX_PATH=$tools" -DCMAKE_FIND_USE_CMAKE_SYSTEM_PATH=OFF "-Ducx_ROOT=$oldest"
   "-DCUDAToolkit_ROOT=$cuda/targets/$cuda_target" "-DCMAKE_CUDA_COMPILER=$cuda/bin/nvcc" -DCUDAToolkit_rt_LIBRARY=rt

@@ -109,7 +109,7 @@ endif()
   set_property(DIRECTORY APPEND PROPERTY TEST_INCLUDE_FILES ${labels_file})
 endfunction()
 
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 set(python ${Python3_EXECUTABLE})
 if(DEFINED ENV{TERSUM_TORCH_PYTHON})
   set(python $ENV{TERSUM_TORCH_PYTHON})

@@ -22,7 +22,7 @@ import tempfile
 import time
 import types
 from pathlib import Path
-from typing import NamedTuple, Optional
+from typing import NamedTuple
 
 sys.path.append(str(Path(__file__).parent / "harness"))
 from launching import results_in  # noqa: E402
@@ -53,7 +53,7 @@ class Job:
     trigger: str = ""
     at: float = -1
     step: int = 3
-    rank: Optional[int] = None  # the one that sends the signal, or None for each
+    rank: int | None = None  # the one that sends the signal, or None for each
     reaches: str = "all"  # or itself
     is_patient: bool = False  # whether ranks wait long for each other, as a busy machine needs
     unloads: bool = False  # whether Python takes all modules apart at exit, which takes a second

@@ -1,5 +1,5 @@
 # The tree against docs/design/architecture.md, and the manual against the tree.
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 
 function(python_test name)
   add_test(NAME architecture.${name} COMMAND ${Python3_EXECUTABLE} -B ${ARGN})

@@ -5,7 +5,7 @@ target_include_directories(chaos_rank PRIVATE ${PROJECT_SOURCE_DIR}/tests)
 add_executable(chaos_steady steady.cpp)
 target_link_libraries(chaos_steady PRIVATE tersum::tersum tersum_options)
 
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 add_test(NAME chaos.short
   COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/chaos.py $<TARGET_FILE_DIR:chaos_rank> --faults 60 --seed 17)
 set_tests_properties(chaos.short PROPERTIES LABELS "multiprocess;slow" TIMEOUT 300 PROCESSORS 2)

@@ -3,7 +3,7 @@
 if(NOT TARGET tersum-run)
   return()
 endif()
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 set(work ${CMAKE_CURRENT_BINARY_DIR})
 set(stage ${work}/stage)
 set(prefix ${work}/prefix)

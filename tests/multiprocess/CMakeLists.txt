@@ -11,7 +11,7 @@ if(TERSUM_TOOLS)
     TERSUM_JOIN_PROGRAM="$<TARGET_FILE:multiprocess_join_program>")
   add_dependencies(multiprocess_tersum_run_test tersum-run multiprocess_join_program)
 
-  find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+  find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
   add_test(NAME multiprocess.tersum_info
     COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/tersum_info_test.py $<TARGET_FILE:tersum-info>)
   set_tests_properties(multiprocess.tersum_info PROPERTIES LABELS cpu TIMEOUT 120)

@@ -12,7 +12,7 @@ foreach(source IN LISTS test_sources)
 endforeach()
 target_sources(perf_check_test PRIVATE compressed_cases.cpp links_cases.cpp)  # Programs of their own would cost more.
 
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 
 # perf_run(<name> <ranks> <transport> <arguments of tersum-perf ...>): a job of so many processes.
 function(perf_run name ranks transport)

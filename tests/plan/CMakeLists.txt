@@ -7,7 +7,7 @@ if(TERSUM_TOOLS)
             ${plan}/sync_forecast.cpp
     LIBS tersum_text_file tersum_runtime nlohmann_json::nlohmann_json)
 
-  find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+  find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
   add_test(NAME plan.tersum_plan COMMAND Python3::Interpreter ${CMAKE_CURRENT_SOURCE_DIR}/tersum_plan_test.py
     $<TARGET_FILE:tersum-plan> $<TARGET_FILE:tersum-run>)
   set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300)

@@ -1,5 +1,5 @@
 # With TERSUM_SIMGPU this folder stands in for cuda/: it makes the simulated CUDA runtime, and tersum_cuda on top of it.
-find_package(Python3 3.9 REQUIRED COMPONENTS Interpreter)
+find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 find_library(SIMGPU_BOOST_CONTEXT boost_context)
 find_program(SIMGPU_NVCC nvcc PATHS /usr/local/cuda/bin)
 cmake_path(GET SIMGPU_NVCC PARENT_PATH toolkit)

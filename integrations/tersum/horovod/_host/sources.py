@@ -8,7 +8,7 @@ import re
 import weakref
 import zlib
 from collections.abc import Callable
-from typing import Any, NamedTuple, Union
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -56,8 +56,8 @@ class Resident(abc.ABC):
         return is_finite(np.asarray(self))
 
 
-Dense = Union[Array, Resident]
-Gradient = Union[Dense, Sparse, None]
+Dense = Array | Resident
+Gradient = Dense | Sparse | None
 
 
 class Reduced(NamedTuple):

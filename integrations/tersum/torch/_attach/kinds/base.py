@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -28,7 +28,7 @@ from ..states import Action
 Patches = dict[Patch, Function]
 # It gets the outermost model, and a number that tells the model's parts apart. That is None if the
 # part has its weights already.
-OnGather = Callable[[Any, Optional[int]], None]
+OnGather = Callable[[Any, int | None], None]
 Collectives = list[tuple[dist.ProcessGroup, bool]]
 
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
