@@ -24,6 +24,7 @@ while [ $# -gt 0 ]; do
   shift
 done
 cd "$(dirname "$0")/.."
+. scripts/common/path.sh
 results=${results:-bench/results/components}
 mkdir -p "$results"
 

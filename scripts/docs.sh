@@ -2,9 +2,10 @@
 # Builds the manual into build/site, checks its site, length and words, and runs the guide's code. The last line counts the checks.
 # That needs the release build and its Python (see scripts/test.sh). Arguments are for the guide's pytest.
 #
-#   scripts/docs.sh --site    all but the guide's code, which needs Python 3.10 and Doxygen, and no build
+#   scripts/docs.sh --site    all but the guide's code, which needs Python 3.11 and Doxygen, and no build
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+. scripts/common/path.sh
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
 tools=$PWD/build/docs
 log=$PWD/build/docs.log

@@ -22,6 +22,7 @@ MOST_BYTES = 600  # of an input
 
 def build():
     """The fuzzer, as a program."""
+    os.environ["PATH"] = subprocess.check_output(["bash", "-c", '. "$0" && printf %s "$PATH"', ROOT / "scripts/common/path.sh"], text=True)
     clang = next((name for name in ("clang-23", "clang-22", "clang") if shutil.which(name)), None)
     if clang is None:
         sys.exit("fuzz.py: there is no clang: apt-get install clang-22")

@@ -5,7 +5,7 @@
 #   scripts/gpu.sh [--no-build] [--only tests|benches|sanitizers] [directory]   (default: bench/results/gpu-<date>)
 #   scripts/gpu.sh --quick [directory]
 #
-#   --quick      the most telling things in 9 minutes, the build included: models beside NCCL, the loss, tests.
+#   --quick      the most telling things in 20 minutes, the build included: the main job, the kernels, users' programs, times.
 #                bench/gpu_quick.py does that, and --quick --help lists its options
 #   --no-build   takes the programs in TERSUM_GPU_BUILD as they are: no compilers are needed, and of the sources only
 #                the names in tests/src, which say what tests there are. But tersum.torch is tested where python3 has
@@ -17,6 +17,7 @@
 # Python's nvidia-nccl package if not set; without it nothing is compared with NCCL).
 # The last line says how many steps passed and failed. Exit status 0 only if none failed.
 set -uo pipefail
+. "$(dirname "$0")/common/path.sh"
 [ "${1:-}" != --quick ] || exec python3 -B "$(dirname "$0")/../bench/gpu_quick.py" "${@:2}"
 results=$(dirname "$0")/../bench/results/gpu-$(date -u +%Y-%m-%d) only= build_it=yes
 while [ $# -gt 0 ]; do
@@ -81,6 +82,7 @@ device_steps() {  # device_steps <prefix> <filter, begins with "-"> <command...>
 }
 
 if [ -n "$build_it" ]; then
+  step tools 300 scripts/setup.sh tools
   step configure 300 cmake -S . -B "$build" -G Ninja -DCMAKE_BUILD_TYPE=Release -DTERSUM_CUDA=ON -DTERSUM_BENCH=ON
   step build 3600 cmake --build "$build" --target tersum cuda_test transport_test src_device_test \
     src_device_specs_test compressors_cuda queues_cuda tersum-perf tersum-run

@@ -11,6 +11,7 @@
 #   scripts/test.sh asan-ubsan tsan       the quick ones under sanitizers
 #   scripts/test.sh simgpu                a choice of the GPU tests, on simulated GPUs
 #   scripts/test.sh cuda                  compiles the GPU code with nvcc for 7.5 and 9.0, and runs what needs no GPU
+#   scripts/test.sh gcc13                 the tests of C++, and the everyday ones of Python; scripts/test_gcc13.sh prepares it
 #   scripts/test.sh --build [PRESET...]   only builds, and installs, all that --full needs
 #
 # The options that choose tests matter to the presets release (the default), dev and debug.
@@ -34,10 +35,10 @@ while [ $# -gt 0 ]; do
     --all) chosen=() run=test ;;
     --soak) chosen=(-L soak) run=soak ;;
     --choice) chosen=(-L soak -L choice) run=soak ;;
-    release | dev | debug | asan-ubsan | tsan | simgpu | cuda) presets+=("$argument") ;;
+    release | dev | debug | asan-ubsan | tsan | simgpu | cuda | gcc13) presets+=("$argument") ;;
     -h | --help) sed -n '2,/^set/{/^#/s/^# \?//p}' "scripts/${0##*/}" && exit ;;
     -*) echo "test.sh: unknown option $argument; there are --changed, --full, --rest, --all, --soak, --choice, --build" >&2 && exit 2 ;;
-    *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda" >&2 && exit 2 ;;
+    *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda, gcc13" >&2 && exit 2 ;;
   esac
 done
 
@@ -58,7 +59,7 @@ fi
 packages=(tests) requirements=tests/frameworks/requirements.txt
 if [[ ! ${presets[*]} =~ release|dev|debug ]]; then
   requirements=tests/requirements.txt
-elif [[ $run == everyday && ! ${presets[*]} =~ san|simgpu|cuda ]]; then
+elif [[ $run == everyday && ! ${presets[*]} =~ san|simgpu|cuda|gcc13 ]]; then
   packages=() requirements=tests/everyday-requirements.txt
 fi
 passed=0 failed=0 skipped=0
@@ -130,6 +131,7 @@ for i in "${!presets[@]}"; do
     release) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/release)") ;;
     asan-ubsan | tsan) select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
     simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
+    gcc13) select=(-LE soak -R '^[A-Z]|_test\.|^python\.(everyday|package)$') ;;  # GoogleTest's names come first
     cuda) select=(-R '^cuda_test\.') ;;
   esac
   # Thread sanitizer of older compilers cannot live with much randomised addresses.

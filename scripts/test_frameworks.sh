@@ -5,6 +5,7 @@
 # Further arguments are for pytest. The last line counts the tests.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+. scripts/common/path.sh
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
 build=$PWD/build/release
 

@@ -9,6 +9,7 @@
 #   --        options for CMake; without them the library is built for CPUs, and not optimised
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/common/path.sh
 root=$PWD python=${TERSUM_TORCH_PYTHON:-python3} build=build/package
 options=(-DTERSUM_CUDA=OFF -DTERSUM_QUICK=ON
   "-DCMAKE_CXX_FLAGS_RELEASE=-O0 -DNDEBUG -march=native -DHWY_COMPILE_ONLY_STATIC")

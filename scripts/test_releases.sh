@@ -6,6 +6,7 @@
 # Each pair gets an environment of some 7 GB in build/. The last line counts the tests.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+. scripts/common/path.sh
 
 fail() {
   echo "test_releases.sh: $1" >&2

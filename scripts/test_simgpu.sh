@@ -8,6 +8,7 @@
 # The last line counts: "N passed, N failed, N skipped". Exit status 0 only if nothing failed.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+. scripts/common/path.sh
 declare -A capabilities=([1]=75 [2]=90 [4]=80 [8]=120)
 declare -A drivers=([2]=13000 [8]=12080)  # the others have 12040, which is driver 550
 counts=("$@")

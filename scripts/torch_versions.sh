@@ -8,6 +8,7 @@
 # Each takes some 5 GB and 5 minutes. Exit status 0 only if all tests pass.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+. scripts/common/path.sh
 versions=("$@")
 [ $# -gt 0 ] || versions=(2.11 2.12 2.13 2.14 2.15)
 library=$PWD/build/release/src

@@ -22,7 +22,7 @@ jobs:
       options: --privileged --init --shm-size=4g  # tests make network namespaces
     steps:
       - run: apt-get update -q && apt-get install -y -q --no-install-recommends ca-certificates git python3-venv
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain

@@ -14,11 +14,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: ./.github/actions/toolchain
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: scripts/setup.sh  # for the check that installs from git
@@ -26,15 +26,15 @@ jobs:
       - name: The tag names the wheel's version
         if: github.ref_type == 'tag'
         run: ls "dist/tersum-${GITHUB_REF_NAME#v}-"*.whl
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.12"
+          python-version: "3.12"  # that of hosts with GPUs
       - name: Install it on fresh systems
         run: |
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0  # for bubblewrap
           python -m pip install torch numpy
           python tests/install/fresh_systems.py dist/tersum-*.whl --python python --git
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: wheel
           path: dist/tersum*.whl
@@ -44,11 +44,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: scripts/docs.sh --site
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: manual
           path: build/site

@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # The build and the Python environment that scripts/test.sh and scripts/demo.sh share. They source this file in the
 # root of the checkout.
+. scripts/common/path.sh
 jobs=$(nproc)
 python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python}
 export CCACHE_BASEDIR=$PWD  # presets and clones share the backend's module, which PyTorch compiles
@@ -69,7 +70,7 @@ build() {
   # Warnings are errors with the compiler of CI. Another one may warn of more, which must not keep a user from testing.
   [[ ! $("${CXX:-c++}" -dumpfullversion 2> /dev/null) =~ ^16\.2\. ]] || is_strict=ON
   local options=(-DTERSUM_TESTS=ON "-DTERSUM_TORCH_PYTHON=$python" "-DCMAKE_COMPILE_WARNING_AS_ERROR=$is_strict")
-  [ "$1" = cuda ] || nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
+  [[ $1 =~ ^(cuda|gcc13)$ ]] || nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
   [ $# -eq 1 ] || targets=(--target "${@:2}")
   lock "$1"
   rm -f "${logs[@]}"

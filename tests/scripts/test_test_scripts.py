@@ -33,10 +33,11 @@ TOOLS = {
     "scripts/setup.sh": 'echo "setup.sh $*" >> builds',
     "scripts/docs.sh": COUNTS,
     "scripts/lint.sh": COUNTS,
+    "scripts/test_gcc13.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
     "scripts/test_releases.sh": COUNTS,
     "scripts/test_tensorflow.sh": COUNTS,
-    "scripts/lint/check_cuda_syntax.py": COUNTS,
+    "scripts/lint/check_syntax.py": COUNTS,
 }
 EVERYDAY, REST = "build/release -L everyday", "build/release -LE soak|everyday"
 SOAK = "build/release -L soak"
@@ -107,7 +108,7 @@ def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background
     status, counts, calls = run(".ci/run", BROKEN="simgpu")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == EVERYDAY and len(set(calls)) == len(calls)
-    assert {REST, CHOICE, "docs.sh", "lint.sh", "check_cuda_syntax.py"} < set(calls)
+    assert {REST, CHOICE, "docs.sh", "lint.sh", "check_syntax.py"} < set(calls)
 
 
 def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
@@ -131,7 +132,7 @@ def test_the_two_commands_of_ci_test_every_preset_between_them(run):
     usual = {call.split()[0] for call in run(".ci/run")[2]}
     both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
     assert {"build/release", "build/simgpu"} < usual
-    scripts = {"test_package.sh", "test_releases.sh"}
+    scripts = {"test_gcc13.sh", "test_package.sh", "test_releases.sh"}
     assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", *scripts}
 
 
@@ -150,7 +151,7 @@ def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path)
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
     assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
         0,
-        "5 passed, 0 failed, 0 skipped",
+        "6 passed, 0 failed, 0 skipped",
     )
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"

@@ -8,6 +8,7 @@
 # build/starters. Together they take some 25 GB.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. scripts/common/path.sh
 root=$PWD python=${TERSUM_TORCH_PYTHON:-$PWD/build/torch/bin/python} folder=$PWD/build/starters wheel=
 if [ $# -gt 0 ] && [ "$1" != -- ]; then wheel=$1 && shift; fi
 [ "${1:-}" != -- ] || shift

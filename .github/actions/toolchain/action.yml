@@ -1,5 +1,5 @@
 name: Toolchain
-description: Makes g++ 16 and CMake 4.4 the defaults on Ubuntu 24.04. The distribution's g++ 13 stays, for nvcc.
+description: Makes g++ 16 and CMake 4.4 the defaults on Ubuntu 24.04. The distribution's g++ 13 stays, for nvcc and the preset gcc13.
 
 runs:
   using: composite

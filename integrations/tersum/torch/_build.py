@@ -54,7 +54,7 @@ def build(folder=None):
         missing = [tool for tool in (os.environ.get("CXX", "g++"), "ninja") if shutil.which(tool) is None]
         if missing:
             raise ImportError(f'tersum.torch: the backend "tersum" has no ready module for PyTorch {torch.__version__}, and to compile it, '
-                              f"{' and '.join(missing)} is missing: install g++ 16, and ninja (pip install ninja). "
+                              f"{' and '.join(missing)} is missing: install g++, and ninja (pip install ninja). "
                               'Or use "nccl" or "gloo": compress() and all other functions need no compiler beside them')
         write(f"tersum.torch: compiling for PyTorch {torch.__version__}, once; this takes a minute")
     # PyTorch's headers take most of the time, so the sources share them. Those of Python are for the module alone.

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Passes the library's kernels through nvcc's front end, with the flags of the preset `cuda`.
+"""Passes the product through the front ends of g++ 13 and nvcc, as the preset `gcc13` builds it.
 
-The simulated GPU compiles them with g++, which accepts much that nvcc refuses. This check takes a
-small part of the time of `scripts/test.sh cuda`, because it generates no machine code.
+The other checks compile with g++ 16, which has more of C++23, and which accepts much in kernels
+that nvcc refuses. This one generates no machine code, and so takes a small part of a build's time.
 The last line counts the files.
 """
 
@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-BUILD = ROOT / "build/cuda-syntax"
+BUILD = ROOT / "build/syntax"
 
 
 def passes(command: list[str]) -> bool:
@@ -35,15 +35,19 @@ def front_end(entry: dict[str, str]) -> list[str]:
     words.remove("-c")
     # CMake may name the include paths in a file of the entry's own folder.
     start = ["env", "-C", entry["directory"]]
-    return [*start, *words, "--fdevice-syntax-only", "--ptx", "-o", os.devnull]
+    if entry["file"].endswith(".cu"):
+        return [*start, *words, "--fdevice-syntax-only", "--ptx", "-o", os.devnull]
+    # Highway would repeat each kernel for every instruction set.
+    return [*start, *words, "-fsyntax-only", "-w", "-DHWY_COMPILE_ONLY_STATIC"]
 
 
 def main() -> int:
     options = ["-DTERSUM_TESTS=OFF", "-DTERSUM_BENCH=OFF", "-DCMAKE_CUDA_ARCHITECTURES=75-virtual"]
-    results = [passes(["cmake", "--preset", "cuda", "-B", str(BUILD), *options])]
+    configure = ["cmake", "--preset", "gcc13", "-B", str(BUILD), *options]
+    results = [passes(["scripts/common/gcc13.sh"]) and passes(configure)]
     if all(results):
         entries = json.loads((BUILD / "compile_commands.json").read_text(encoding="utf-8"))
-        commands = [front_end(entry) for entry in entries if entry["file"].endswith(".cu")]
+        commands = [front_end(entry) for entry in entries]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
             results = list(pool.map(passes, commands)) or [False]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
