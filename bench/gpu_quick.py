@@ -1,6 +1,8 @@
-"""Tries Tersum on a real GPU in 9 minutes, the build included: scripts/gpu.sh --quick [directory]
+"""Makes the most of 20 minutes on a real GPU, with the build: scripts/gpu.sh --quick [directory]
 
-Steps with every compressor, and through Horovod's interface, come first, on two emulated hosts.
+What shows that Tersum is right comes first: the main job from this build, the kernels against the
+CPU's bits, and the users' programs of tests/card. Only then come the times, on two emulated hosts.
+They begin with steps with every compressor, and through Horovod's interface.
 Three plain jobs then show what TERSUM_AUTO chooses on fast links.
 A model of 1.1 B parameters follows, with the variable and with NCCL: LoRA under ZeRO 3, replicas,
 PyTorch's hooks, and after some probes many other ways. Then come the loss at a real batch size, a
@@ -11,8 +13,9 @@ All of it takes longer than one run. A later run with the same directory leaves 
 have passed, and --only chooses parts.
 
 It needs nvcc, the packages of scripts/setup.sh, and pytest, PyTorch, transformers, accelerate,
-peft, deepspeed, torchvision and keras in python3. The times suit 16 cores.
-With fewer, give --minutes.
+peft, deepspeed, lightning, torchvision and keras in python3. The main job takes its pretrained
+model from the hub or its cache, and else has random weights. The limits suit 16 cores.
+With fewer, give more --minutes.
 """
 
 from __future__ import annotations
@@ -30,6 +33,10 @@ from pathlib import Path
 
 from quick_steps import ROOT, Run, Step
 
+sys.path.append(str(ROOT / "scripts/demo"))
+import comparison  # noqa: E402
+import main_job  # noqa: E402
+
 PYTHON = (sys.executable, "-B")
 # Arguments of the example for each way of training.
 TRAININGS = {
@@ -46,8 +53,8 @@ FOR_NCCL = (
     "sh",
 )
 PARTS = """
-    compressors horovod keras choices lora replicas hooks probes llm loss large profile first
-    overlap trainer kernels train check tests
+    main bits card compressors horovod keras choices lora replicas hooks probes llm loss large
+    profile first overlap trainer kernels train check tests
 """.split()
 LLM, AUTO = "bench/torch/llm.py", "preset:lean"
 RATES = "10gbit", "25gbit", "none"
@@ -80,9 +87,16 @@ LOSSES = {
     "muon": ("none", "none/2", "none/70%", "preset:lean", "preset:muon"),
 }
 LOSS_TOLERANCE = 0.01
-TEST_PROGRAMS = {"cuda_test": "tests/cuda", "src_device_test": "tests/src"}
+TEST_PROGRAMS = {
+    "src_device_specs_test": "tests/src",
+    "cuda_test": "tests/cuda",
+    "src_device_test": "tests/src",
+}
 SHARDS = 3
-ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*"  # they read the free memory of the whole card
+# Filters of GoogleTest. The first has the tests that compare kernels with the CPU. Those of the
+# second read or take the free memory of the whole card.
+BITS = "*DeviceSpec*:*DeviceSparse*:DeviceCommonState*:*DeviceLean*:*CompressorBytes*:*/DeviceSums*"
+ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*:DeviceResiduals.*"
 
 
 def build(run: Run, folder: Path) -> bool:
@@ -90,6 +104,8 @@ def build(run: Run, folder: Path) -> bool:
     options = ["-DCMAKE_BUILD_TYPE=Release", "-DTERSUM_CUDA=ON", "-DTERSUM_EXAMPLES=OFF"]
     options.append("-DTERSUM_BENCH=ON")
     options.append(f"-DTERSUM_TORCH_PYTHON={sys.executable}")
+    if not run.finish(run.start("tools", 0.1, "scripts/setup.sh", "tools")):
+        return False
     if not run.finish(run.start("configure", 0.1, "cmake", "-B", folder, "-GNinja", *options, ".")):
         return False
     # The module is compiled before the library exists, and linked again afterwards.
@@ -131,6 +147,63 @@ def keep_table(run: Run, step: Step, title: str) -> None:
     rows = [line for line in step.output().splitlines() if line.startswith(("|", "# 2 "))]
     run.sections.append(f"## {title}\n\n" + "\n".join(rows).replace("# 2 ", "2 ", 1))
     run.save()
+
+
+def run_main_job(run: Run, device: str) -> None:
+    """Fine-tunes under fully_shard() without and with the variable, and judges as the demo does."""
+    model, mbit = main_job.fetch_model(), 500
+    hosts = two_hosts(run, f"{mbit}mbit")
+    common = {"HF_HUB_OFFLINE": "1", **({"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {})}
+    results = []
+    for name, variables in ("plain", {}), ("lean", {"TERSUM_AUTO": AUTO}):
+        file = run.folder / f"main_{name}.json"
+        command = (*hosts, *PYTHON, main_job.EXAMPLE, "--model", model or "random", "--json", file)
+        step = run.start(file.stem, 0.15, *command, **common, **variables)
+        if not run.finish(step):
+            return
+        results.append(comparison.read_run(name, file, hosts_in_counter=1))
+    plain, lean = results
+    title = f"## The main job with {main_job.MODEL if model else 'random weights'} at {mbit} Mbit/s"
+    run.sections.append(f"{title}\n\n{comparison.table(plain, lean, mbit)}")
+    faults = comparison.faults(plain, lean, step.output())
+    run.record("main_job", not faults, f"FAILED: {'; '.join(faults)}" if faults else "passed")
+
+
+def run_gtests(run: Run, folder: Path, name: str, chosen: str) -> None:
+    """Runs the tests of a filter, with each program's shards side by side."""
+    steps = [
+        run.start(
+            f"{name}_{program}_{shard}",
+            0.3,
+            folder / place / program,
+            f"--gtest_filter={chosen}",
+            GTEST_TOTAL_SHARDS=str(SHARDS),
+            GTEST_SHARD_INDEX=str(shard),
+        )
+        for program, place in TEST_PROGRAMS.items()
+        for shard in range(SHARDS)
+    ]
+    for step in steps:
+        run.finish(step)
+
+
+def run_card_cases(run: Run, device: str) -> None:
+    """Runs those cases of tests/card that have not passed yet. Each one counts by itself."""
+    passed = [one.removeprefix("card ") for one in run.passed_stages() if one.startswith("card ")]
+    options = ["--jobs", max(1, len(os.sched_getaffinity(0)) // 3), "--logs", run.folder / "card"]
+    options += ["--cpu"] * (device == "cpu") + [f"--without={name}" for name in passed]
+    step = run.start("card", 1, *PYTHON, "tests/card/run.py", *options)
+    kept: set[str] = set()
+
+    def keep(name: str, text: str) -> None:
+        run.record(f"card {name}", text.startswith("passed"), "; ".join(text.split("\n  ")))
+
+    for output in step.follow():
+        for name, text in re.findall(r"(?m)^(\w+): ((?:passed|FAILED) .*(?:\n  .*)*)\n", output):
+            if name not in kept:
+                kept.add(name)
+                run.attempt(f"card {name}", functools.partial(keep, name, text))
+    run.finish(step)
 
 
 def test_first(run: Run, device: str) -> None:
@@ -269,30 +342,15 @@ def check(run: Run, hosts: Sequence[object], device: str) -> None:
     run.save()
 
 
-def test(run: Run, folder: Path, device: str, builds: bool) -> None:
+def test(run: Run, folder: Path, device: str) -> None:
+    """Runs the tests that no other part has."""
     pytest = ("-m", "pytest", "-v", "tests/torch/gpu", "tests/horovod/gpu", "--device", device)
-    command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
-    test_build = run.start("build_tests", 1, *command) if builds else None
     others = [f"--ignore={file}" for file in FIRST_TESTS]
     run.finish(run.start("pytest", 0.2, *PYTHON, *pytest, *others))
-    if test_build is not None and not run.finish(test_build):
-        return
-    program = folder / TEST_PROGRAMS["src_device_test"] / "src_device_test"
-    run.finish(run.start("memory", 0.05, program, f"--gtest_filter={ALONE}"))
-    shards = [
-        run.start(
-            f"{name}_{shard}",
-            1,
-            folder / place / name,
-            f"--gtest_filter=-{ALONE}",
-            GTEST_TOTAL_SHARDS=str(SHARDS),
-            GTEST_SHARD_INDEX=str(shard),
-        )
-        for name, place in TEST_PROGRAMS.items()
-        for shard in range(SHARDS)
-    ]
-    for step in shards:
-        run.finish(step)
+    for program, place in TEST_PROGRAMS.items():
+        command = (folder / place / program, f"--gtest_filter={ALONE}")
+        run.finish(run.start(f"memory_{program}", 0.05, *command))
+    run_gtests(run, folder, "tests", f"-{ALONE}:{BITS}")
 
 
 def kernels(run: Run, folder: Path) -> None:
@@ -302,7 +360,7 @@ def kernels(run: Run, folder: Path) -> None:
 
 
 def on_cards(run: Run, parts: Sequence[str]) -> None:
-    """Runs those of the parts that come first. They all need a real GPU."""
+    """Runs those of the parts that need a real GPU."""
 
     def timed(rate: str, auto: str, *arguments: str) -> None:
         name = " ".join([rate, auto or "NCCL", *arguments])
@@ -340,6 +398,21 @@ def on_cards(run: Run, parts: Sequence[str]) -> None:
         run.stage("overlap", lambda: overlap(run))
 
 
+def check_first(run: Run, folder: Path, options: argparse.Namespace) -> None:
+    """Runs the parts that show whether Tersum is right. The tests are built during the first."""
+    test_build = None
+    if not options.no_build and {"bits", "tests"} & set(options.only):
+        command = ("nice", "cmake", "--build", folder, "--target", *TEST_PROGRAMS)
+        test_build = run.start("build_tests", 1, *command)
+    if "main" in options.only:
+        run.stage("main", lambda: run_main_job(run, options.device))
+    is_built = test_build is None or run.finish(test_build)
+    if "bits" in options.only and is_built:
+        run.stage("bits", lambda: run_gtests(run, folder, "bits", BITS))
+    if "card" in options.only:
+        run.stage("card", lambda: run_card_cases(run, options.device))
+
+
 def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
     if options.device == "cuda":
         query = ("--query-gpu=name,compute_cap,driver_version", "--format=csv,noheader")
@@ -349,6 +422,7 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         run.sections.append(f"{time.strftime('%Y-%m-%d')}, {cards.output().strip()}")
     if not options.no_build and not build(run, folder):
         return
+    check_first(run, folder, options)
     has_module = run.finish(run.start("import", 0.3, *PYTHON, "-c", "import tersum.torch._backend"))
     for part in filter(options.only.__contains__, STEPS):
         for command in STEPS[part][options.device == "cpu"]:
@@ -361,7 +435,7 @@ def run_all(run: Run, folder: Path, options: argparse.Namespace) -> None:
         "kernels": lambda: kernels(run, folder),
         "train": lambda: train(run, hosts, device),
         "check": lambda: check(run, hosts, device),
-        "tests": lambda: test(run, folder, device, not options.no_build),
+        "tests": lambda: test(run, folder, device),
     }
     impossible = ["kernels"] * (device != "cuda") + ["train", "check"] * (not has_module)
     for name, stage in stages.items():
@@ -377,7 +451,7 @@ def main() -> int:
     )
     today = ROOT / "bench/results" / time.strftime("gpu-%Y-%m-%d")
     parser.add_argument("directory", nargs="?", type=Path, default=today, help="for the results")
-    parser.add_argument("--minutes", type=float, default=9, help="for everything (9)")
+    parser.add_argument("--minutes", type=float, default=20, help="for everything (20)")
     parser.add_argument("--no-build", action="store_true", help="take TERSUM_GPU_BUILD as it is")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: a trial")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="these parts")

@@ -9,7 +9,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -61,6 +61,14 @@ class Step:
             self.verdict, self.seconds = verdict, time.monotonic() - self.begin
         return self.verdict == "passed"
 
+    def follow(self) -> Iterator[str]:
+        """Yields all output so far once a second, and a last time after the end or the limit."""
+        while self.process and self.process.poll() is None and time.monotonic() < self.end:
+            yield self.output()
+            time.sleep(1)
+        self.wait()
+        yield self.output()
+
     def output(self) -> str:
         return self.log.read_text(encoding="utf-8", errors="replace")
 
@@ -85,11 +93,19 @@ class Run:
         elif time.monotonic() >= self.end:
             self.record(name, False, "not run: no time was left, so run this again")
         else:
-            rows, sections = len(self.rows), len(self.sections)
-            action()
-            if all(passed for _, passed, _ in self.rows[rows:]):
-                self._passed[name] = self.sections[sections:]
-                self._progress.write_text(json.dumps(self._passed), encoding="utf-8")
+            self.attempt(name, action)
+
+    def attempt(self, name: str, action: Callable[[], object]) -> None:
+        """Runs the action, and notes for later runs that it has passed, if all its rows have."""
+        rows, sections = len(self.rows), len(self.sections)
+        action()
+        if all(passed for _, passed, _ in self.rows[rows:]):
+            self._passed[name] = self.sections[sections:]
+            self._progress.write_text(json.dumps(self._passed), encoding="utf-8")
+
+    def passed_stages(self) -> list[str]:
+        """Returns the names of those that have passed, in this run or in an earlier one."""
+        return list(self._passed)
 
     def start(self, name: str, share: float, *command: object, **variables: str) -> Step:
         """Starts a step that may take `share` of the whole run's time, or what is left of it."""

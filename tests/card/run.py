@@ -41,6 +41,7 @@ def parse_options():
     """Returns the options of the command line, with the defaults filled in."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"some of {', '.join(CASES)} (all)")
+    parser.add_argument("--without", action="append", default=[], help="leave this case out")
     parser.add_argument("--wheel", type=Path, help="check this, not the Tersum that Python finds")
     parser.add_argument("--cpu", action="store_true", help="use tiny models on CPUs")
     parser.add_argument("--rate", help="of the link (500mbit, or 50mbit with --cpu)")
@@ -48,13 +49,15 @@ def parse_options():
     parser.add_argument("--jobs", type=int, default=1, help="so many cases run side by side (1)")
     parser.add_argument("--logs", type=Path, default=ROOT / "build/card", help="(build/card)")
     options = parser.parse_args()
-    if unknown := set(options.cases) - set(CASES):
+    if unknown := {*options.cases, *options.without} - set(CASES):
         parser.error(f"there is no case {min(unknown)}. The cases are {', '.join(CASES)}")
     if not options.cpu and not ON_GPU:
         parser.error("PyTorch sees no GPU. With --cpu the programs run on CPUs")
     if not options.wheel and not importlib.util.find_spec("tersum"):
         parser.error("this Python has no Tersum. Name a wheel with --wheel")
-    options.cases = list(dict.fromkeys(options.cases or CASES))
+    options.cases = [
+        one for one in dict.fromkeys(options.cases or CASES) if one not in options.without
+    ]
     options.rate = options.rate or ("50mbit" if options.cpu else "500mbit")
     return options
 

@@ -1,5 +1,6 @@
 """What prepares and measures on a real GPU: the choice of cards, gpu.sh --quick, the chart."""
 
+import argparse
 import importlib.util
 import os
 import subprocess
@@ -123,6 +124,28 @@ def test_a_later_run_goes_on_where_the_last_has_stopped(tmp_path):
     assert [run_stages(0, ""), run_stages(600, "b"), run_stages(600, "")] == ["", "abc", "b"]
     summary = (tmp_path / "quick.md").read_text()
     assert [summary.count(f"table {name}") for name in "abc"] == [1, 1, 1]
+
+
+def test_what_shows_that_tersum_is_right_comes_before_the_times(tmp_path, monkeypatch):
+    run, stages = quick.Run(tmp_path, 600), []
+    monkeypatch.setattr(run, "stage", lambda name, _: stages.append(name))
+    monkeypatch.setattr(run, "start", lambda *_: quick.Step(tmp_path / "log", run.end, ["true"]))
+    options = argparse.Namespace(device="cuda", no_build=True, only=quick.PARTS)
+    quick.run_all(run, tmp_path, options)
+    assert stages[:4] == ["main", "bits", "card", "every_compressor.py"]
+
+
+def test_each_case_of_the_card_is_saved_at_once_and_does_not_run_again(tmp_path, monkeypatch):
+    """The stand-in for tests/card/run.py ends only when its first case has been saved."""
+    script = f"""echo "$@"; printf 'one: passed (1 s)\\n  lean: 0.1\\ntwo: FAILED (2 s)\\n'
+        until grep -qs 'card one' {tmp_path}/progress.json; do sleep 0.01; done; exit 1"""
+    monkeypatch.setattr(quick, "PYTHON", ("sh", "-c", script))
+    quick.run_card_cases(quick.Run(tmp_path, 600), "cuda")
+    summary = (tmp_path / "quick.md").read_text()
+    assert "| card one | passed (1 s); lean: 0.1 |\n| card two | FAILED (2 s) |" in summary
+    quick.run_card_cases(quick.Run(tmp_path, 600), "cuda")
+    words = (tmp_path / "card.log").read_text().split()
+    assert [word for word in words if "without" in word] == ["--without=one"]
 
 
 def test_the_profile_is_of_the_way_that_is_furthest_from_its_floor():
