@@ -131,7 +131,7 @@ for i in "${!presets[@]}"; do
     release) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/release)") ;;
     asan-ubsan | tsan) select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
     simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
-    gcc13) select=(-LE soak -R '^[A-Z]|_test\.|^python\.(everyday|package)$') ;;  # GoogleTest's names come first
+    gcc13) select=(-LE soak -R '^[A-Z]|_test\.|^python\.(everyday|package)$|^torch\.like_gloo$') ;;  # GoogleTest's names come first
     cuda) select=(-R '^cuda_test\.') ;;
   esac
   # Thread sanitizer of older compilers cannot live with much randomised addresses.

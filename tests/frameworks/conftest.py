@@ -21,7 +21,7 @@ rank_processes.preload("torch.export._trace", "torch.distributed.tensor.experime
 
 def pytest_collection(session):
     paths = [Path(one.split("::")[0]).resolve() for one in session.config.args]
-    needed = NEEDED
+    needed = () if all(path.is_relative_to(JAX_TESTS) for path in paths) else NEEDED
     if any(path.is_relative_to(JAX_TESTS) or JAX_TESTS.is_relative_to(path) for path in paths):
         needed += FOR_JAX
     missing = [name for name in needed if importlib.util.find_spec(name) is None]

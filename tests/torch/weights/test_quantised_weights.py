@@ -13,6 +13,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
+INTEGERS = [torch.int64] if torch.__version__ >= "2.16" else []  # PyTorch 2.11 cannot shard them.
 
 
 def trains(rank):
@@ -45,7 +46,7 @@ def mixed_types(rank):
     for policy in MixedPrecisionPolicy(), MixedPrecisionPolicy(torch.bfloat16):
         torch.manual_seed(0)
         model = nn.Linear(64, 33)
-        for dtype in torch.float64, torch.int64, torch.bfloat16:
+        for dtype in torch.float64, *INTEGERS, torch.bfloat16:
             values = (1000 * torch.randn(33, 64)).to(dtype)
             model.register_parameter(str(dtype)[6:] + "s", nn.Parameter(values, False))
         right = {name: one.detach().clone() for name, one in model.named_parameters()}
