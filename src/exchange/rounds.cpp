@@ -173,9 +173,9 @@ Task<> rounds_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
     co_await convert;
   }
   // Methods read their input while they write the sums: those must not be where gradients are.
-  float* const sums = are_floats && results.data() != elements.data()
-                          ? reinterpret_cast<float*>(results.data())
-                          : floats();
+  const bool fits_results =
+      are_floats && job.gives_result_to(op.rank()) && results.data() != elements.data();
+  float* const sums = fits_results ? reinterpret_cast<float*>(results.data()) : floats();
   std::vector<Rounds> methods;
   for (const Piece& piece : whole_parts(job))
     methods.push_back(
