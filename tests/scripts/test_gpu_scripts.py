@@ -84,6 +84,25 @@ def test_nvcc_gets_the_newest_host_compiler_that_it_takes(tmp_path, taken, chose
     assert said == f"-- {chosen and tmp_path / chosen}\n"
 
 
+@pytest.mark.parametrize(
+    ("header", "call", "is_taken"),
+    [
+        ("string", 'std::string("ab").contains("a")', True),
+        ("print", 'std::print("a")', False),
+        ("ranges", "std::ranges::to<std::vector<int>>(std::views::iota(0, 2))", False),
+    ],
+)
+def test_the_check_of_syntax_refuses_what_gcc_13_lacks(tmp_path, header, call, is_taken):
+    check = load("scripts/lint/check_syntax.py")
+    if not check.passes(["scripts/common/gcc13.sh"]):
+        pytest.skip("there is neither g++ 13 nor micromamba")
+    source = f"#include <{header}>\n#include <vector>\nvoid planted() {{ {call}; }}\n"
+    (tmp_path / "a.cpp").write_text(source)
+    command = f"{ROOT}/build/gcc13-tool/bin/g++ -std=c++23 -o a.o -c a.cpp"
+    entry = {"directory": str(tmp_path), "file": "a.cpp", "command": command}
+    assert check.passes(check.front_end(entry)) == is_taken
+
+
 def is_running(pid):
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
