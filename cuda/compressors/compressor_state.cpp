@@ -9,6 +9,7 @@
 
 #include "cuda/compressors/elementwise.hpp"
 #include "cuda/core/error.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "cuda/twins/small_residual.cuh"
 #include "tersum/error.hpp"
 
@@ -145,11 +146,8 @@ std::vector<std::byte> DeviceCompressorState::save(StreamView stream) const {
     }
     void* to = bytes.data() + kHeadBytes + a * count_ * sizeof(float);
     if (form_ == kSmall) to = blocks.data();
-    check(cudaMemcpyAsync(to, array(a, false), bytes_of(count_, form_), cudaMemcpyDeviceToHost,
-                          stream.get()),
-          "cudaMemcpyAsync");
+    read_by_kernel(stream, to, array(a, false), bytes_of(count_, form_));  // for a fetch, too
   }
-  stream.synchronize();
   if (form_ == kSmall) widen(blocks, bytes.data() + kHeadBytes, count_);
   return bytes;
 }

@@ -1,6 +1,8 @@
 // Copies that need no copy engine.
 #pragma once
 
+#include <atomic>
+#include <chrono>
 #include <cstddef>
 
 #include "cuda/core/stream.hpp"
@@ -19,6 +21,16 @@ inline constexpr unsigned kPcieBlocks = 16;
 /// not cross PCIe is faster with more than the usual `most_blocks`, which is at least 1.
 void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
                     unsigned most_blocks = kPcieBlocks);
+
+/// Copies device memory to pageable host memory by such kernels, through a pinned buffer that the
+/// process keeps for each device, and blocks. Unlike cudaMemcpy(), it goes on while another thread
+/// waits inside CUDA, as behind a kernel of NCCL.
+void read_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes);
+/// Makes that buffer for the current device. Some drivers cannot while another thread waits.
+void prepare_reads();
+/// From now on, the calling thread's reads keep in `*since` when their present wait began, and the
+/// largest time while they do not wait. Null ends that.
+void report_reads_to(std::atomic<std::chrono::steady_clock::time_point>* since) noexcept;
 
 /// The two ends of a copy.
 struct alignas(16) CopyEnds {

@@ -160,8 +160,8 @@ class GradientExchange {
   /// bytes do not fit.
   ///
   /// Gradients are known by their names. So priorities, compressors and sizes of slices may be
-  /// others now. Gradients that are new begin without residuals, and what is saved of others is left
-  /// out. With the same plan the run goes on with the same bits.
+  /// others now. Gradients that are new or have another size begin without residuals, and a line names
+  /// what is left out. With the same plan the run goes on with the same bits.
   ///
   /// Where hosts keep the residuals (ExchangeOptions::residuals_by_host, or several GPUs in each of
   /// several hosts), it blocks until all ranks have called it.

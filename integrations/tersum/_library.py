@@ -254,7 +254,7 @@ _FUNCTIONS = """
     rules_for_muon         text text pointer size pointer
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size
-    exchange_is_of_plan    pointer pointer size pointer
+    exchange_is_of_plan    pointer pointer size pointer pointer
     exchange_reset         pointer
     exchange_commit_without pointer pointer size
     exchange_save_committed pointer pointer size pointer

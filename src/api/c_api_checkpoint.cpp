@@ -3,7 +3,7 @@
 #include <vector>
 
 #include "src/api/c_api.hpp"
-#include "src/exchange/checkpoints/checkpoint_format.hpp"
+#include "src/exchange/checkpoints/saved_names.hpp"
 #include "src/planner/current_exchange.hpp"
 
 struct tersum_checkpoint {
@@ -94,7 +94,7 @@ int tersum_exchange_reset(tersum_exchange_t* exchange) {
 }
 
 int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* data, size_t bytes,
-                               int* is_of_plan) {
+                               int* is_of_plan, int* has_sizes) {
   return guarded([&] {
     auto& result = required(is_of_plan, "is_of_plan");
     const auto* const first = static_cast<const std::byte*>(data);
@@ -102,5 +102,7 @@ int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* da
     const tersum::checkpoint::Saved saved({first, bytes});
     const auto state = required(exchange, "exchange").exchange.state()->now();
     result = state->plan().is_state_hash(saved.header.plan_hash) ? 1 : 0;
+    required(has_sizes, "has_sizes") =
+        tersum::checkpoint::of_other_shapes(saved, state->plan()).empty() ? 1 : 0;
   });
 }

@@ -80,6 +80,8 @@ void copy_in_stream(void*, const void*, std::size_t /*bytes*/, Stream, bool /*wa
   refuse_device_memory();
 }
 
+void report_device_reads_to(std::atomic<std::chrono::steady_clock::time_point>*) noexcept {}
+
 std::shared_ptr<NamedDevice> open_named_device(const std::shared_ptr<Session>&,
                                                std::shared_ptr<Group>, Stream) {
   refuse_device_memory();

@@ -63,6 +63,8 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   /// Between steps, on all ranks: the next step has this number, for warm-ups and random draws.
   void set_step(std::uint64_t step);
   std::vector<std::byte> save();
+  /// About the size of what save() gives.
+  std::size_t saved_bytes() const;
   /// Where a rank stands since its last commit.
   struct Moment {
     std::uint64_t commits = 0, step = 0;

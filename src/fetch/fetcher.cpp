@@ -1,9 +1,13 @@
 #include "src/fetch/fetcher.hpp"
 
+#include <pthread.h>
+
 #include <algorithm>
 #include <thread>
 #include <utility>
 #include <vector>
+
+#include "src/exchange/momentum/arrays.hpp"
 
 namespace tersum::fetch {
 namespace {
@@ -132,7 +136,8 @@ void Fetcher::wait_for(Lock& lock, int rank, Clock::time_point deadline) {
 void Fetcher::await_answer(Lock& lock, int rank) {
   const auto from = static_cast<std::size_t>(rank);
   const auto begin = Clock::now();
-  const auto end = begin + communicator_->session->timeout_of(*mailbox_);
+  // The other ranks may wait for this one in a call, which a stuck reader must not outlast.
+  const auto end = begin + communicator_->session->timeout_of(*mailbox_) / 2;
   const Mailbox::Answer& answer = mailbox_->answers[from];
   for (auto asked = begin; answer.kind == Kind::Busy;) {
     if (Clock::now() - asked >= kRepeat) {  // its engine replies while its reader works
@@ -173,6 +178,8 @@ void Fetcher::pull(Lock& lock, int rank) {
 
 void Fetcher::serve(Reader reader) noexcept {
   Mailbox& box = *mailbox_;
+  ::pthread_setname_np(::pthread_self(), "tersum-fetch");
+  runtime::report_device_reads_to(&box.read_began);
   const auto is_over = [&] { return stops_ || !box.gone[0].empty(); };
   Lock lock(box.mutex);
   while (true) {

@@ -68,6 +68,12 @@ void Mailbox::read_request(Kind kind, std::uint64_t number, LetterReader& letter
   }
   if (number != request) return;
   if (kind == Kind::Ask) {
+    // A stream that waits for rank 0 can hold up the hardware queue in which the read lies.
+    constexpr std::chrono::seconds kLongestRead{5};
+    if (own.kind == Kind::Busy && read_began.load() < Clock::now() - kLongestRead) {
+      own = {.kind = Kind::Refused, .reason = "its GPU runs no copy while it waits for rank 0"};
+      is_wanted = false;
+    }
     post(0, report());
   } else if (kind == Kind::Pull) {
     const std::size_t offset = letter.below(own.bytes.size());

@@ -1,6 +1,7 @@
 // The messages by which rank 0 fetches state, and what each rank knows from them.
 #pragma once
 
+#include <atomic>
 #include <condition_variable>
 #include <cstddef>
 #include <cstdint>
@@ -58,6 +59,9 @@ class Mailbox final : public runtime::Group, public std::enable_shared_from_this
   void on_letter(int member, std::string text) override;
   void on_member_left(int member) override;
   void on_operation_failed(const transport::Key& key, const Status& status) override;
+
+  /// Since when the reader has been waiting for its GPU.
+  std::atomic<Clock::time_point> read_began = Clock::time_point::max();
 
   std::mutex mutex;  ///< guards all below
   std::condition_variable changed;

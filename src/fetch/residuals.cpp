@@ -1,12 +1,11 @@
 #include "src/fetch/residuals.hpp"
 
-#include <unistd.h>
-
 #include <cmath>
 #include <cstring>
 #include <thread>
 
 #include "src/exchange/checkpoints/merged.hpp"
+#include "src/session/host.hpp"
 
 namespace tersum::fetch {
 namespace {
@@ -15,17 +14,21 @@ using Moment = ExchangeState::Moment;
 
 constexpr std::chrono::milliseconds kPoll{2};  // for the end of a step
 
+/// Returns whether so many bytes leave a fifth of the free memory to the program. A container ends a
+/// process that takes more, so no failed allocation would tell.
+bool fits_memory(std::size_t bytes) {
+  constexpr std::size_t kSurelyFree = std::size_t{1} << 20U;
+  return bytes <= kSurelyFree || bytes <= free_memory() / 5 * 4;
+}
+
 /// Blocks until this rank has ended the steps before `moment`.
 Bytes saved_at(ExchangeState& exchange, const Moment& moment,
                const std::function<bool()>& is_wanted) {
+  if (!fits_memory(exchange.saved_bytes()))
+    throw Error(Code::OutOfMemory, "its host lacks the memory for a copy of its residuals");
   for (; is_wanted(); std::this_thread::sleep_for(kPoll))
     if (auto saved = exchange.save_at(moment)) return std::move(*saved);
   throw Error(Code::Aborted, "it has not ended that step");
-}
-
-bool fits_host(std::size_t bytes) {
-  const auto pages = static_cast<std::size_t>(::sysconf(_SC_PHYS_PAGES));
-  return bytes <= pages * static_cast<std::size_t>(::sysconf(_SC_PAGE_SIZE)) / 2;
 }
 
 }  // namespace
@@ -88,11 +91,17 @@ States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines
   if (!fetcher_ || fetcher_->rank() != 0) return states;
 
   const int ranks = fetcher_->size();
-  const std::size_t total = states.saved[0].size() * static_cast<std::size_t>(ranks);
+  // The other ranks of this host hold their answers until these have been fetched.
+  const auto fits = [&](std::size_t copies) {
+    return fits_memory((copies + exchange->plan().hosts.local().size() - 1) *
+                       states.saved[0].size());
+  };
+  const bool fits_all = fits(static_cast<std::size_t>(ranks) - 1);
   const bool merges =
-      ranks > 2 && (!fits_host(total) || (!is_exact && checkpoint::has_only_residuals(
-                                                           states.saved[0], exchange->plan())));
+      ranks > 2 && (!fits_all || (!is_exact && checkpoint::has_only_residuals(states.saved[0],
+                                                                              exchange->plan())));
   try {
+    if (!fits_all && !(merges && fits(2))) throw std::bad_alloc();
     fetcher_->ask({reinterpret_cast<const char*>(&moment), sizeof(moment)}, deadlines);
     checkpoint::Merged merged;
     if (merges) merged.add(states.saved[0]);

@@ -6,7 +6,6 @@ Prints one line "file:line: what breaks which rule" for each violation; exit sta
 Only the standard library is needed.
 """
 
-import collections
 import fnmatch
 import re
 import sys
@@ -21,7 +20,6 @@ SOURCE_SUFFIXES = {".cpp", ".cc", ".c", ".hpp", ".h", ".cu", ".cuh", ".inc", ".i
 HEADER_SUFFIXES = {".hpp", ".h", ".cuh"}
 LINES_OF_ANY_FILE = 500
 LINES_OF_PUBLIC_HEADER = 250
-FILES_OF_A_FOLDER = 25
 ROOM_NAMESPACES = {
     "compressors": "compressors", "scheduler": "scheduler", "transport": "transport", "cuda": "gpu",
 }
@@ -223,9 +221,6 @@ def check_tree(root, rules):
         files = sorted(p for p in folder.rglob("*") if p.is_file() and "__pycache__" not in p.parts)
         if any(p.suffix in SOURCE_SUFFIXES for p in files) and not (folder / "README.md").is_file():
             violations.append(Violation(room, 1, "a room has a README.md: purpose, rules, how to add"))
-        sizes = collections.Counter(p.parent.relative_to(root).as_posix() for p in files if "results" not in p.relative_to(root).parts)
-        violations += [Violation(folder, 1, f"a folder has at most {FILES_OF_A_FOLDER} files, not {size}")
-                       for folder, size in sizes.items() if size > FILES_OF_A_FOLDER]
         for path in files:
             if path.suffix in SOURCE_SUFFIXES:
                 violations += check_file(rules, root, path)

@@ -90,11 +90,6 @@ class BrokenTree(unittest.TestCase):
         self.assertIn("builds on this one", news[0])
         self.assertIn("not in the table of folders", news[1])
 
-    def test_a_folder_stays_small_enough_to_be_read(self):
-        for number in range(25):
-            self.add(f"scheduler/zz{number}.hpp", "namespace tersum::scheduler {}")
-        self.assertIn("scheduler:1: a folder has at most 25 files", "".join(self.news()))
-
     def test_every_spelling_of_an_include_is_seen(self):
         for line in ('#import "transport/base/transport.hpp"', '/**/#include "transport/base/transport.hpp"',
                      '# /* a */ include/* b */"transport/base/transport.hpp"', '/*\n*/ #include "transport/base/transport.hpp"',

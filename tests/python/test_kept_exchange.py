@@ -82,11 +82,11 @@ class Kept(unittest.TestCase):
         def reasons(communicator):
             found = []
             kept = plan(KeptExchange(), communicator, "a", length=3)
-            for saved in bytes(100), own[:-1], other, own, b"tersumc9" + own[8:]:
+            for saved in bytes(100), own[:-1], other, b"tersumc9" + own[8:]:
                 with self.assertRaises(tersum.InvalidArgument) as caught:
                     kept.load([saved])
                 found.append(caught.exception.reason)
             return found
 
-        expected = ["NoCheckpoint", "Damaged", "OtherRank", "OtherShape", None]
+        expected = ["NoCheckpoint", "Damaged", "OtherRank", None]
         self.assertEqual(ranks.run(1, reasons), [expected])

@@ -45,9 +45,9 @@ TERSUM_API int tersum_exchange_offer_state(tersum_exchange_t* exchange);
  *
  * The first state is this rank's own, as tersum_exchange_save() gives it. On rank 0 there follow
  * those of the other ranks. With three ranks or more, one merged state of all ranks replaces these
- * if they would fill half of the host's memory, or if `is_exact` is 0 and the compressors remember
- * only residuals. If a rank does not answer, the call succeeds with the first state alone, and
- * tersum_states_describe() gives the reason.
+ * if they would not fit the memory that is free, or if `is_exact` is 0 and the compressors remember
+ * only residuals. If a rank does not answer, or memory lacks, the call succeeds with the first state
+ * alone, and tersum_states_describe() gives the reason. TERSUM_OUT_OF_MEMORY if not even that fits.
  *
  * All states are as they would be after tersum_exchange_scale_residuals() with `factor`. Pass the
  * factor that the next step begins with, or 1: a rank that has applied it already then gives the
@@ -81,7 +81,8 @@ typedef struct tersum_fetcher tersum_fetcher_t;
 typedef struct tersum_reply tersum_reply_t;
 
 /** Answers `question` by tersum_reply_set() or tersum_reply_refuse(). It runs in a thread of the
- * library, and may block for up to the communicator's timeout. */
+ * library, and may block for up to half the communicator's timeout. It must read a GPU's memory by
+ * tersum_memory_copy(), and rank 0 gives up on it if that stands still for 5 s. */
 typedef void (*tersum_read_state_t)(void* user, uint64_t question, tersum_reply_t* reply);
 
 /** Copies data[bytes], in host memory, as the answer. */

@@ -18,7 +18,8 @@ TERSUM_API int tersum_memory_create(size_t bytes, int on_device, void** data,
 
 /** Copies from[bytes] to to[bytes], which may be anybody's memory. If either is on a GPU, `stream`
  * is a cudaStream_t of the current GPU, and gets the copy. The call then blocks until that is done
- * only if `waits` is 1. Otherwise `stream` is NULL. */
+ * only if `waits` is 1. Otherwise `stream` is NULL. A blocking copy from a GPU to pageable memory goes
+ * on while another thread waits inside CUDA, so a tersum_read_state_t must read by this call. */
 TERSUM_API int tersum_memory_copy(void* to, const void* from, size_t bytes, void* stream,
                                   int waits);
 

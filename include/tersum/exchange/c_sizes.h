@@ -85,9 +85,10 @@ typedef struct tersum_delta_rounds {
 TERSUM_API int tersum_delta_get_rounds(const tersum_delta_t* delta, tersum_delta_rounds_t* rounds);
 
 /** *is_of_plan becomes 1 if data[bytes] were saved by an exchange with the plan of this one. Only
- * then does loading keep what is no residual, such as the factors of powersgd. */
+ * then does loading keep what is no residual, such as the factors of powersgd. *has_sizes becomes 0 if
+ * loading would drop a residual because its gradient has another size. */
 TERSUM_API int tersum_exchange_is_of_plan(const tersum_exchange_t* exchange, const void* data,
-                                          size_t bytes, int* is_of_plan);
+                                          size_t bytes, int* is_of_plan, int* has_sizes);
 
 #ifdef __cplusplus
 }

@@ -24,7 +24,7 @@ enum class Reason : int {
   Damaged = 2,
   /// Another rank has saved it, or a job of another size.
   OtherRank = 3,
-  /// A gradient had another number of elements.
+  /// A residual of set_residuals() has another number of elements than its gradient.
   OtherShape = 4,
   /// The ranks of a host share their residuals, and these cannot be taken apart.
   SharedResiduals = 5,
@@ -87,7 +87,7 @@ struct SavedStates {
 
 /// How GradientExchange::fetch() gets the other ranks' states.
 struct FetchOptions {
-  /// The states are merged only if they would fill half of the host's memory.
+  /// The states are merged only if they would not fit the memory that is free.
   bool is_exact = false;
   /// The states are as after scale_residuals() with this factor.
   double factor = 1;

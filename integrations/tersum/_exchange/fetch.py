@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from .._arrays import view
 from .._communicator import Communicator
 from .._library import Error, call, destructor, get
-from .checkpoint import Saved, copy_of, table_of
+from .checkpoint import Saved, table_of
 from .plan import WIDTHS
 
 SILENCE = 10.0  # seconds without a message, after which rank 0 gives up on a rank
@@ -40,7 +40,7 @@ class Fetched(NamedTuple):
     missing: Why rank 0 has only its own, or "".
     """
 
-    saved: list[bytearray]
+    saved: list[memoryview]
     missing: str
 
 
@@ -52,7 +52,7 @@ class HandedOut(NamedTuple):
     missing: Names the ranks whose states no rank has read, or is "". It is equal on all ranks.
     """
 
-    saved: list[bytearray]
+    saved: list[memoryview]
     holder: int
     missing: str
 
@@ -67,19 +67,32 @@ def deadlines(limit: float) -> Any:
     return (ctypes.c_int64 * 2)(_milliseconds(SILENCE), _milliseconds(limit))
 
 
+class _States:
+    """Owns a list of states in the library, as long as a view of one of them lives."""
+
+    def __init__(self) -> None:
+        self._handle = ctypes.c_void_p()
+
+    def view(self, index: int) -> memoryview:
+        """Returns a state without a copy."""
+        data, size = ctypes.c_void_p(), ctypes.c_size_t()
+        call("states_get", self._handle, index, ctypes.byref(data), ctypes.byref(size))
+        if not size.value:
+            return memoryview(bytearray())
+        found: Any = (ctypes.c_ubyte * size.value).from_address(data.value or 0)
+        found.owner = self
+        return memoryview(found).cast("B")
+
+    __del__ = destructor("states_destroy")
+
+
 def states_from(name: str, *arguments: Any) -> Fetched:
-    """Calls tersum_`name`(), whose last argument gets a list of states, and returns copies."""
-    states, count, missing = ctypes.c_void_p(), ctypes.c_size_t(), ctypes.c_char_p()
-    data, size, saved = ctypes.c_void_p(), ctypes.c_size_t(), []
-    try:
-        call(name, *arguments, ctypes.byref(states))
-        call("states_describe", states, ctypes.byref(count), ctypes.byref(missing))
-        for index in range(count.value):
-            call("states_get", states, index, ctypes.byref(data), ctypes.byref(size))
-            saved.append(copy_of(data.value or 0, size.value))
-        return Fetched(saved, (missing.value or b"").decode(errors="replace"))
-    finally:
-        call("states_destroy", states)
+    """Calls tersum_`name`(), whose last argument gets a list of states, and returns views."""
+    states, count, missing = _States(), ctypes.c_size_t(), ctypes.c_char_p()
+    call(name, *arguments, ctypes.byref(states._handle))
+    call("states_describe", states._handle, ctypes.byref(count), ctypes.byref(missing))
+    saved = list(map(states.view, range(count.value)))
+    return Fetched(saved, (missing.value or b"").decode(errors="replace"))
 
 
 def hand_out(communicator: Communicator, saved: Sequence[Saved]) -> HandedOut:
@@ -116,7 +129,7 @@ class Fetcher:
 
         read: Gets rank 0's question, and returns an array in host memory, or else the reason why
             it has none. It runs on the other ranks, in a thread of the library, and may block for
-            up to the communicator's timeout. It is kept until rank 0 has closed its Fetcher.
+            half the communicator's timeout. It is kept until rank 0 has closed its Fetcher.
         """
         _forget_ended()
         self._size, self._is_first = communicator.size, communicator.rank == 0
@@ -126,7 +139,7 @@ class Fetcher:
             _answering.append(self)
         finish_at_exit()
 
-    def ask(self, question: int, limit: float = 0.0) -> Iterator[bytearray]:
+    def ask(self, question: int, limit: float = 0.0) -> Iterator[memoryview]:
         """Asks all other ranks at once, and yields their answers in turn. Call it on rank 0.
 
         limit: The seconds that all may take. With 0 it waits as long as bytes keep arriving.

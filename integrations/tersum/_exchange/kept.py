@@ -164,14 +164,15 @@ class KeptExchange:
             for index, one in enumerate(self.gradients)
         }
 
-    def is_plan_of(self, saved: Saved) -> bool:
-        """Returns whether a state was saved with the present plan, so that load() keeps all of it.
+    def fit_of(self, saved: Saved) -> tuple[bool, bool]:
+        """Returns whether a state is of the present plan, and whether its residuals have its sizes.
 
-        Raises InvalidArgument if the bytes are not intact.
+        Only the former lets load() keep all. Raises InvalidArgument if the bytes are not intact.
         """
-        data = view(saved, "a saved exchange")
-        answer = get("exchange_is_of_plan", self._handle, ctypes.c_int, data.pointer, data.count)
-        return bool(answer)
+        data, answers = view(saved, "a saved exchange"), (ctypes.c_int(), ctypes.c_int())
+        arguments = data.pointer, data.count, *map(ctypes.byref, answers)
+        call("exchange_is_of_plan", self._handle, *arguments)
+        return bool(answers[0]), bool(answers[1])
 
     def slices(self) -> Slices:
         """Returns the sizes with which the library works on the present plan."""
@@ -416,7 +417,7 @@ class KeptExchange:
         That is its own state. On rank 0 the other ranks' follow, or one merged state of all, or
         the reason why they are missing. It needs the option `fetchable`, and is not collective.
 
-        exact: If True, the states are merged only if they would fill half of the host's memory.
+        exact: If True, the states are merged only if they would not fit the memory that is free.
         factor: The copies are as after scale_residuals(factor).
         limit: The seconds that it may take. With 0 it waits as long as bytes keep arriving.
         """

@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from .._arrays import Array, view
-from .._library import DTYPES, Gradient, InvalidArgument, call
+from .._library import DTYPES, Gradient, call
 
 # The bytes of an element, by its code.
 WIDTHS = {code: int("".join(filter(str.isdigit, n)) or 8) // 8 for n, code in DTYPES.items()}
@@ -76,11 +76,10 @@ def write_velocities(
     owner: str,
     *handle: Any,
 ) -> None:
-    """Overwrites the same velocities by `given` arrays in host memory, or else by zeros."""
+    """Overwrites the same velocities by `given` arrays in host memory that fit, or by zeros."""
     for index, one in enumerate(gradients):
         if one.name not in names:
             continue
         values = given.get(one.name)
-        if values and (values.count, values.dtype) != (math.prod(one.shape), one.dtype):
-            raise InvalidArgument(f"the velocity of {one.name} has the wrong size or dtype")
-        call(f"{owner}_set_velocity", *handle, index, values and values.pointer)
+        fits = values and (values.count, values.dtype) == (math.prod(one.shape), one.dtype)
+        call(f"{owner}_set_velocity", *handle, index, values.pointer if values and fits else None)

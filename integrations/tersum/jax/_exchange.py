@@ -101,7 +101,7 @@ class Exchange:
     def _is_misfit(self) -> bool:
         """Returns whether some rank is to load a state of another plan. Collective."""
         try:
-            is_misfit = not all(map(self._kept.is_plan_of, self._kept.waiting[:1]))
+            is_misfit = not all(self._kept.fit_of(one)[0] for one in self._kept.waiting[:1])
         except InvalidArgument:
             is_misfit = False  # restore() reports the damage
         return bool(self.world.all_reduce(np.array([is_misfit], np.uint8), op="max")[0])

@@ -81,15 +81,13 @@ int tersum_exchange_replan(tersum_exchange_t* exchange, tersum_comm_t* comm,
                            const tersum_gradient_t* gradients, size_t gradient_count,
                            const tersum_exchange_options_t* options) {
   return with(exchange, [&](GradientExchange& kept) {
-    kept.replan(required(comm, "comm").communicator,
-                gradients_of(gradients, gradient_count),
+    kept.replan(required(comm, "comm").communicator, gradients_of(gradients, gradient_count),
                 exchange_options_of(options), false);
   });
 }
 
 int tersum_exchange_release(tersum_exchange_t* exchange, int64_t linger_ms) {
-  return with(exchange,
-              [&](GradientExchange& kept) { kept.release(fetch_time(linger_ms)); });
+  return with(exchange, [&](GradientExchange& kept) { kept.release(fetch_time(linger_ms)); });
 }
 
 int tersum_exchange_close(tersum_exchange_t* exchange) {
@@ -98,9 +96,7 @@ int tersum_exchange_close(tersum_exchange_t* exchange) {
 
 int tersum_exchange_keep(tersum_exchange_t* exchange, const void* const* data, const size_t* bytes,
                          size_t count) {
-  return with(exchange, [&](GradientExchange& kept) {
-    kept.keep(views_of(data, bytes, count));
-  });
+  return with(exchange, [&](GradientExchange& kept) { kept.keep(views_of(data, bytes, count)); });
 }
 
 int tersum_exchange_get_kept(const tersum_exchange_t* exchange, tersum_states_t** states) {

@@ -1,6 +1,6 @@
 // The calls of GradientExchange for what outlives a step or a plan.
-#include "src/kept/kept_exchange.hpp"
 #include "src/base/rethrow.hpp"
+#include "src/kept/kept_exchange.hpp"
 
 namespace tersum {
 

@@ -9,12 +9,19 @@
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/error.hpp"
 #include "cuda/core/event.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/twins/recipe.hpp"
 #include "src/device/streams/card.hpp"
 
 namespace tersum::runtime {
 namespace {
+
+cudaMemoryType type_of(const void* data) {
+  cudaPointerAttributes attributes{};
+  gpu::check(cudaPointerGetAttributes(&attributes, data), "cudaPointerGetAttributes");
+  return attributes.type;
+}
 
 class DevicePasses final : public ArrayPasses {
  public:
@@ -91,8 +98,14 @@ std::shared_ptr<std::byte> allocate_on_device(std::size_t bytes) {
 
 void copy_in_stream(void* to, const void* from, std::size_t bytes, Stream stream, bool waits) {
   const gpu::StreamView view(stream);
+  if (waits && type_of(to) == cudaMemoryTypeUnregistered && type_of(from) == cudaMemoryTypeDevice)
+    return gpu::read_by_kernel(view, to, from, bytes);
   gpu::check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, view.get()), "cudaMemcpyAsync");
   if (waits) view.synchronize();
+}
+
+void report_device_reads_to(std::atomic<std::chrono::steady_clock::time_point>* since) noexcept {
+  gpu::report_reads_to(since);
 }
 
 std::unique_ptr<ArrayPasses> passes_on_device() {

@@ -10,6 +10,7 @@
 #include "compressors/rounds/method.hpp"
 #include "cuda/compressed/plan.hpp"
 #include "cuda/core/error.hpp"
+#include "cuda/core/kernel_copy.hpp"
 #include "cuda/core/kernels.hpp"
 #include "cuda/core/virtual_memory.hpp"
 #include "src/device/calls/set_up.hpp"
@@ -175,7 +176,10 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
         "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "
         "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
   const gpu::DeviceGuard guard(device_);
-  if (needs.looks_at_results) nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
+  if (needs.looks_at_results) {  // There is state, which rank 0 may fetch at any time.
+    nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
+    gpu::prepare_reads();
+  }
   if (hosts.hosts() == 1 && needs.all_reduces) {
     // Kernels that wait for peers need one order on all ranks. Only one exchange can keep to it, and
     // only while no other library has such kernels.

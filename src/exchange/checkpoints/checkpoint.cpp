@@ -53,8 +53,7 @@ void scale_state(CompressorState& state, double factor) {
 /// as there were ranks, if these average.
 class Gathering {
  public:
-  Gathering(const PlannedGradient& gradient, Bytes into)
-      : gradient_(gradient), into_(std::move(into)) {
+  explicit Gathering(Bytes into) : into_(std::move(into)) {
     for (std::size_t a = 0; a < into_.arrays(); ++a) std::ranges::fill(into_.array(a), 0.0f);
   }
 
@@ -67,17 +66,12 @@ class Gathering {
 
  private:
   void add(SavedBuffers from, double weight) {
-    if (from.count() != gradient_.count)
-      refuse("gradient " + gradient_.key + " had " + std::to_string(from.count()) +
-                 " elements when the checkpoint was made, and has " +
-                 std::to_string(gradient_.count) + " now",
-             Reason::OtherShape);
+    if (from.count() != into_.count()) return;  // warn_of_strays() says so
     for (std::size_t a = 0; a < std::min(from.arrays(), into_.arrays()); ++a)
       compressors::kernels::add_scaled(into_.array(a).data(), static_cast<float>(weight),
                                        from.array(a).data(), from.count());
   }
 
-  const PlannedGradient& gradient_;
   SavedBuffers into_;
 };
 
@@ -169,8 +163,9 @@ std::vector<std::byte> ExchangeState::checkpoint_of(std::span<const Residual> re
     const PlannedGradient& gradient = plan_->gradient(plan_->index_of(key));
     if (!keys.insert(key).second) gradient.refuse(" is given two residuals: add them up");
     if (values.size() != gradient.count)
-      gradient.refuse(" has " + std::to_string(gradient.count) + " elements, but its residual " +
-                      std::to_string(values.size()));
+      throw CheckpointError(Reason::OtherShape,
+                            "gradient " + key + " has " + std::to_string(gradient.count) +
+                                " elements, but its residual " + std::to_string(values.size()));
     SavedBuffers state(1, values.size());
     std::ranges::copy(values, state.array(0).begin());
     checkpoint::append_part(bytes, std::as_bytes(std::span(key)));
@@ -218,6 +213,7 @@ std::vector<std::byte> ExchangeState::saved_as(std::uint64_t step, double factor
   header.plan_hash = plan_->state_hash;
   header.hosts = plan_->hosts_keep_state ? static_cast<std::uint64_t>(plan_->hosts.hosts()) : 0;
   Bytes bytes(sizeof(header));
+  bytes.reserve(saved_bytes());  // Growing would take twice the memory.
   const auto append = [&](View part) { checkpoint::append_part(bytes, part); };
   for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
     CompressorState *const state = memory_->state(g), *const reducer = memory_->reducer_state(g);
@@ -298,11 +294,11 @@ void ExchangeState::load(std::span<const View> given, Source source, bool warns)
       shared.push_back({g, states.size()});
       states.emplace_back(state, part_of_host_estimates(found->second, *plan_));
       if (reducer != nullptr)
-        states.emplace_back(reducer, Gathering(gradient, reducer->save()).bytes());
+        states.emplace_back(reducer, Gathering(reducer->save()).bytes());
     } else if (!kept.empty() && !is_residual) {
       states.emplace_back(state, std::move(kept));
     } else if (state != nullptr && traits.keeps_gradients) {
-      Gathering sum(gradient, kept.empty() ? state->save() : std::move(kept));
+      Gathering sum(kept.empty() ? state->save() : std::move(kept));
       // A host's average weighs as much as the gradients of all its ranks.
       const double unit = gradient.by_host && !sums ? plan_->hosts.hosts() / now : 1;
       for (const Saved* one : chosen) {
@@ -315,7 +311,7 @@ void ExchangeState::load(std::span<const View> given, Source source, bool warns)
       if (gradient.by_host) shared.push_back({g, states.size()});
       states.emplace_back(state, sum.bytes());
       if (reducer != nullptr)
-        states.emplace_back(reducer, Gathering(gradient, reducer->save()).bytes());
+        states.emplace_back(reducer, Gathering(reducer->save()).bytes());
     }
   }
   if (!same && plan_->hosts_keep_state) {

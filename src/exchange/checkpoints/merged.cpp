@@ -45,6 +45,10 @@ std::optional<compressors::SavedBuffers> Merged::take(const std::string& key) {
 Bytes Merged::finish() && {
   Bytes bytes(sizeof(header_));
   std::memcpy(bytes.data(), &header_, sizeof(header_));
+  std::size_t all = bytes.size();
+  for (const auto& [key, sum] : sums_)
+    all += key.size() + sum.bytes().size() + 4 * sizeof(std::uint64_t);
+  bytes.reserve(all);
   while (!sums_.empty()) {
     const auto sum = sums_.extract(sums_.begin());
     append_part(bytes, std::as_bytes(std::span(sum.key())));

@@ -4,6 +4,7 @@
 // end without the other rank. So this rank may be in it already.
 #include <algorithm>
 
+#include "compressors/feedback.hpp"
 #include "src/exchange/exchange_state.hpp"
 
 namespace tersum {
@@ -18,6 +19,23 @@ bool have_succeeded(const std::vector<std::shared_ptr<WorkState>>& works) {
 }
 
 }  // namespace
+
+std::size_t ExchangeState::saved_bytes() const {
+  constexpr std::size_t kLengths = 256;  // of a gradient's parts, and the header
+  std::size_t bytes = 0;
+  for (std::size_t g = 0; g < plan_->gradients.size(); ++g) {
+    const PlannedGradient& gradient = plan_->gradients[g];
+    if (!gradient.has_state) continue;
+    const CompressorTraits& traits = gradient.method->traits();
+    const bool has_two = traits.sends_changes || compressors::momentum_of(*gradient.method) != 0;
+    const std::size_t arrays =
+        (has_two ? 2 : 1) + (memory_->reducer_state(g) != nullptr ? std::size_t{1} : 0);
+    const std::size_t array = gradient.count * sizeof(float);
+    bytes += kLengths + gradient.key.size() + (traits.keeps_gradients ? arrays * array : 0);
+    if (traits.aggregation == Aggregation::Rounds) bytes += array / 16;  // for factors
+  }
+  return bytes;
+}
 
 ExchangeState::Moment ExchangeState::moment() const {
   const std::lock_guard lock(mutex_);

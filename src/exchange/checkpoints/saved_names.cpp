@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <cctype>
+#include <cstring>
 #include <map>
 #include <mutex>
 #include <set>
@@ -93,20 +94,38 @@ void PlannedNames::rename(Saved& saved) const {
     saved.header.plan_hash = plan_.state_hash;
 }
 
+std::vector<std::string> of_other_shapes(const Saved& saved, const ExchangePlan& plan) {
+  std::vector<std::string> names;
+  for (const PlannedGradient& gradient : plan.gradients) {
+    const auto found = saved.gradients.find(gradient.key);
+    std::array<std::uint64_t, 2> arrays_and_count{};
+    if (found == saved.gradients.end() || !gradient.method->traits().keeps_gradients ||
+        found->second.state.size() < sizeof(arrays_and_count))
+      continue;
+    std::memcpy(arrays_and_count.data(), found->second.state.data(), sizeof(arrays_and_count));
+    if (arrays_and_count[1] != gradient.count) names.push_back(gradient.key);
+  }
+  return names;
+}
+
 void warn_of_strays(const Saved& saved, const ExchangePlan& plan, const Logger& log) {
+  const auto warn = [&](const std::vector<std::string>& names, const char* reason) {
+    if (names.empty() || saved.header.step == 0) return;
+    const std::string more =
+        names.size() > 1 ? " and of " + std::to_string(names.size() - 1) + " more" : "";
+    const std::string message =
+        "the saved residuals of " + names.front() + more + " are dropped, because " + reason;
+    static std::mutex mutex;
+    static std::set<std::string> said;  // a front end may load one state into several plans
+    if (const std::lock_guard lock(mutex); said.insert(message).second) log.warn(message);
+  };
   std::vector<std::string> strays;
   for (const auto& [name, remembered] : saved.gradients) {
     if (!plan.index.contains(std::string(name))) strays.emplace_back(name);
   }
-  if (strays.empty() || saved.header.step == 0) return;
-  const std::string more =
-      strays.size() > 1 ? " and of " + std::to_string(strays.size() - 1) + " more" : "";
-  const std::string message = "the saved residuals of " + strays.front() + more +
-                              " are dropped, because no trained parameter has such a name. To keep "
-                              "them, resume with the model that was saved";
-  static std::mutex mutex;
-  static std::set<std::string> said;  // a front end may load one state into several plans
-  if (const std::lock_guard lock(mutex); said.insert(message).second) log.warn(message);
+  warn(strays,
+       "no trained parameter has such a name. To keep them, resume with the model that was saved");
+  warn(of_other_shapes(saved, plan), "the parameter has another shape now");
 }
 
 }  // namespace tersum::checkpoint

@@ -33,7 +33,10 @@ class PlannedNames {
   std::unordered_map<std::string, const PlannedGradient*> by_plain_name_;  ///< null: several
 };
 
-/// Warns of the states in `saved` for which `plan` has no gradient, once for each list of them.
+/// Returns the names of the plan's gradients whose residuals in `saved` have another size.
+std::vector<std::string> of_other_shapes(const Saved& saved, const ExchangePlan& plan);
+
+/// Warns of the states in `saved` that fit no gradient of `plan`, once for each list of them.
 void warn_of_strays(const Saved& saved, const ExchangePlan& plan, const Logger& log);
 
 }  // namespace tersum::checkpoint

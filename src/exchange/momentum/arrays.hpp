@@ -1,6 +1,8 @@
 // Memory in the host or on a GPU, and the passes over it that velocities need.
 #pragma once
 
+#include <atomic>
+#include <chrono>
 #include <cstddef>
 #include <memory>
 
@@ -12,8 +14,13 @@ namespace tersum::runtime {
 std::shared_ptr<std::byte> allocate_on_host(std::size_t bytes);
 std::shared_ptr<std::byte> allocate_on_device(std::size_t bytes);
 
-/// Puts a copy between any two memories into `stream`, and with `waits` blocks until it is done.
+/// Puts a copy between any two memories into `stream`, and with `waits` blocks until it is done. Such
+/// a copy from a GPU to pageable memory goes on while another thread waits inside CUDA.
 void copy_in_stream(void* to, const void* from, std::size_t bytes, Stream stream, bool waits);
+
+/// From now on, `*since` has the time from which this thread has been waiting for a read from a GPU,
+/// or else the largest time. Null ends that.
+void report_device_reads_to(std::atomic<std::chrono::steady_clock::time_point>* since) noexcept;
 
 /// Elements of a floating dtype.
 struct Values {

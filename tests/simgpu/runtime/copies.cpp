@@ -1,10 +1,13 @@
 // Copies and memsets in streams.
+#include <pthread.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <cstring>
 #include <memory>
+#include <string_view>
 #include <vector>
 
 #include "ledger/ledger.hpp"
@@ -41,6 +44,15 @@ void zero_shareable(void* memory, std::size_t bytes) {
   std::memset(begin + head + middle, 0, bytes - head - middle);
 }
 
+/// On a card, a copy from or to pageable memory waits while another thread is in one. A rank's main
+/// thread may be, behind a kernel that waits for rank 0, just when rank 0 fetches that rank's state.
+void require_that_thread_may_wait() {
+  std::array<char, 16> name{};
+  pthread_getname_np(pthread_self(), name.data(), name.size());
+  if (std::string_view(name.data()) == "tersum-fetch")
+    die("the thread that answers a fetch copies pageable memory; use read_by_kernel()");
+}
+
 bool is_on_device(const std::optional<Allocation>& allocation) {
   return allocation && allocation->device != kHost;
 }
@@ -66,6 +78,8 @@ cudaError_t cudaMemcpy2DAsync(void* to, std::size_t to_pitch, const void* from,
   if (width > to_pitch || width > from_pitch || (target && !target->contains(to, written)) ||
       (source && !source->contains(from, read)))
     return result(cudaErrorInvalidValue);
+
+  if (!source || !target) require_that_thread_may_wait();
 
   const auto* input = static_cast<const std::byte*>(from);
   std::shared_ptr<std::vector<std::byte>> staged;

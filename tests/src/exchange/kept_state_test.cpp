@@ -204,6 +204,23 @@ TEST(DroppedState, OwesWhatHasNotArrived) {
   }
 }
 
+TEST(LoadedResiduals, AreDroppedOnlyWhereTheSizeHasChanged) {
+  World world = make_world(1);
+  const ExchangeOptions options = compressing("topk:k=1+ef");
+  GradientExchange before(world[0], {gradient("a", 2), gradient("b", 2)}, options);
+  Floats other{4, 3};
+  before.submit("b", other);
+  result_of(before, {4, 2});
+  before.commit();
+  GradientExchange after(world[0], {gradient("a", 2), gradient("b", 3)}, options);
+  after.load(before.save());
+  other.assign(3, 0);
+  after.submit("b", other);
+  EXPECT_EQ(result_of(after, {0, 0}), (Floats{0, 2}));
+  after.commit();
+  EXPECT_EQ(other, (Floats{0, 0, 0}));
+}
+
 TEST(WholeCheckpoints, AreFetchedAndHandedOutInCpp) {
   World world = make_world(2);
   each_rank(2, [&](int rank) {

@@ -123,7 +123,9 @@ TEST(RefusedCheckpoints, SayWhy) {
   const ExchangeOptions options = compressing("sign+ef");
   Bytes saved = GradientExchange(alone[0], {gradient("a", 100)}, options).save();
   GradientExchange longer(alone[0], {gradient("a", 101)}, options);
-  EXPECT_EQ(reason_of([&] { longer.load(saved); }), Reason::OtherShape);
+  const std::vector<float> values(100);
+  const Residual shorter{"a", values};
+  EXPECT_EQ(reason_of([&] { longer.set_residuals({&shorter, 1}); }), Reason::OtherShape);
   each_rank(2, [&](int rank) {
     GradientExchange exchange(pair[static_cast<std::size_t>(rank)], {gradient("a", 100)}, options);
     EXPECT_EQ(reason_of([&] { exchange.load(saved); }), Reason::OtherRank);

@@ -219,6 +219,26 @@ TEST(Fetch, AFetcherOutlivesRefusalsAndDeadlines) {
   });
 }
 
+TEST(Fetch, AStuckReaderDoesNotOutlastACallOfTheOtherRanks) {
+  Config config;
+  config.timeout = 4s;
+  World world = make_local_world(2, config);
+  std::latch given_up(1);
+  each_rank(2, [&](int rank) {
+    Communicator& communicator = world[static_cast<std::size_t>(rank)];
+    const auto fetcher = Fetcher::open(communicator, [&](auto&&...) {
+      given_up.wait();
+      return Bytes();
+    });
+    if (rank == 0) {
+      EXPECT_EQ(reason_of(*fetcher, "", {kForGood}), "rank 1 does not answer");
+      given_up.count_down();
+    }
+    communicator.barrier().wait();
+    fetcher->close(kForGood);
+  });
+}
+
 TEST(Fetch, ARankStopsLingeringWhenRankZeroWaitsForIt) {
   Config config;
   config.stall_warning = 0ms;

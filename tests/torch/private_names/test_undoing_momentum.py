@@ -83,8 +83,8 @@ def test_loading_finds_wrapped_names_and_clears_what_was_not_saved():
     }
     load_velocities(exchange, {"_orig_mod.b": torch.tensor([[0.0, 20.0]])})
     assert step(exchange, *torch.full((3, 2), 6.0)) == [[6, 6], [6, -4], [6, 6]]
-    with pytest.raises(ValueError, match="velocity of a has the wrong size"):
-        load_velocities(exchange, {"a": torch.ones(3)})
+    load_velocities(exchange, {"a": torch.ones(3)})  # of another shape
+    assert not velocities_of(exchange)["a"].any()
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])

@@ -22,7 +22,6 @@ from ... import _groups
 from ..._budget import Budget
 from ..._compressed import COMPRESSIBLE
 from ..._counters import Counters, Spread
-from ..._errors import BackendError
 from ..._private_fsdp import ShardedUnit
 from ..clipping import Norms
 from ..exchange import Exchange, about
@@ -467,12 +466,7 @@ class Stage:
         if saved is None:
             return
         self._pending, self._carried, self._unplaced = {}, {}, None
-        if not self._packs:
-            self._unplaced = saved
-            return
-        try:
+        if self._packs and self._packs[0].fits(saved):
             self._packs[0].load(saved)
-        except BackendError as error:
-            if error.reason != "OtherShape":
-                raise
+        else:
             self._unplaced = saved

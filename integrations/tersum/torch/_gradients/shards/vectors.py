@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ..._compressed import COMPRESSIBLE
 from ..._private_fsdp import ShardedUnit
-from ..exchange import Declared, Exchange, about
+from ..exchange import Declared, Exchange, about, bytes_of
 from .cuts import Run
 from .saved import pieces
 
@@ -103,6 +103,12 @@ class Vectors:
                 if (values := update.get(f"{name}[{self._unit.shard}]")) is not None:
                     owed.update(pieces(values, run, self._unit.sizes))
         return owed
+
+    def fits(self, saved: Tensor) -> bool:
+        """Plans the exchange, and returns whether saved residuals have its sizes. Collective."""
+        self.plan(sums=about(saved).sums)
+        kept = self.exchange.kept
+        return not kept.gradients or kept.fit_of(bytes_of(saved))[1]
 
     def load(self, saved: Tensor) -> None:
         """Plans the exchange, and replaces its residuals and step by saved ones. Collective.
