@@ -19,8 +19,8 @@ packages=(g++ ninja-build ccache pkg-config python3-dev python3-venv
 other_ucx=$(sh "$(dirname "$0")/../cmake/other_ucx.sh")
 [ -n "$other_ucx" ] || packages+=(libucx-dev)
 [ "${1:-}" != tests ] ||
-  packages+=(python3-torch openmpi-bin libopenmpi-dev python3-mpi4py mpich slurm-client slurmctld slurmd munge nftables
-             openssh-client openssh-server)
+  packages+=(python3-torch openmpi-bin libopenmpi-dev python3-mpi4py mpich libmpich-dev slurm-client slurmctld slurmd munge
+             nftables openssh-client openssh-server)
 [ "${1:-}" != compare ] ||
   packages+=(python3-torch openmpi-bin libopenmpi-dev mpich libmpich-dev)
 [ "${1:-}" != docs ] || packages=(doxygen python3-venv)  # all that scripts/docs.sh --site needs

@@ -49,7 +49,7 @@ enum {
   TERSUM_REASON_NO_CHECKPOINT = 1,   /**< these bytes were not saved by an exchange */
   TERSUM_REASON_DAMAGED = 2,         /**< the checkpoint is cut off, or not as it was saved */
   TERSUM_REASON_OTHER_RANK = 3,      /**< another rank has saved it, or a job of another size */
-  TERSUM_REASON_OTHER_SHAPE = 4,     /**< a gradient had another number of elements */
+  TERSUM_REASON_OTHER_SHAPE = 4,     /**< a given residual has another size */
   TERSUM_REASON_SHARED_RESIDUALS = 5 /**< the ranks of a host share their residuals */
 };
 

@@ -25,7 +25,7 @@ HEADERS = {".h", ".hpp", ".cuh"}
 STANDS_ALONE = re.compile(r"^(int main\(|#define HWY_TARGET_INCLUDE )", re.MULTILINE)
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "tersum/clang-tidy")
 NEED_PYTORCH = ("integrations/tersum/torch/", "tests/simgpu/torch/")
-NEEDS_MPI = "examples/linking/mpi_backend.cpp"
+NEEDS_MPI = ("examples/linking/mpi_backend.cpp", "tests/cluster/programs/mpi_calls.c")
 PRINT_PYTORCH_INCLUDES = """
 import importlib.util, sysconfig
 torch = importlib.util.find_spec("torch").submodule_search_locations[0]
@@ -166,7 +166,7 @@ def tidy_checks(tool: str, files: list[str], python: str, builds: list[Path]) ->
             flags = [*dialect, *flags, f"-I{ROOT / 'include'}", *extra, "-w"]
             if file.startswith("bench/"):  # Those for GPUs borrow helpers of the tests.
                 flags.append(f"-I{ROOT / 'tests'}")
-            if file == NEEDS_MPI:  # `scripts/setup.sh tests` installs Open MPI's headers.
+            if file in NEEDS_MPI:  # `scripts/setup.sh tests` installs Open MPI's headers.
                 flags += subprocess.getoutput("pkg-config --cflags ompi-c").split()
             text = (ROOT / file).read_text(encoding="utf-8")
             is_alone = suffix in HEADERS or STANDS_ALONE.search(text)

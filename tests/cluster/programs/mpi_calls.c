@@ -1,6 +1,5 @@
 // A program for MPI that knows nothing of Tersum: mpi_calls single|multiple CALL...
 // Rank 0 prints its level of threads, and for each call whether its sum is exact or lossy.
-#if __has_include(<mpi.h>)  // Only MPI's compiler wrappers find it, and no build has this file.
 #include <math.h>
 #include <mpi.h>
 #include <stdio.h>
@@ -74,4 +73,3 @@ int main(int argc, char** argv) {
   }
   return MPI_Finalize();
 }
-#endif

@@ -157,11 +157,8 @@ TEST(Checkpoint, RanksThatAreAtDifferentStepsAfterALoadFindOut) {
   }
 }
 
-TEST(Checkpoint, OfAnotherModelIsRefused) {
+TEST(Checkpoint, OfAnotherOperatorIsRefused) {
   Alone alone;
-  Model larger = odd_model();
-  larger[0].count += 1;
-  refused(alone, Alone(compressing("topk:ratio=0.1+ef"), larger).exchange.save(), "3001 elements");
   ExchangeOptions sums = compressing("topk:ratio=0.1+ef");
   sums.op = ReduceOp::Sum;
   refused(alone, Alone(sums).exchange.save(), "another operator");
