@@ -5,9 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-import time
 import warnings
-import weakref
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -23,8 +21,6 @@ OPERATORS = {Average: "average", Sum: "sum", Min: "min", Max: "max", Product: "p
 
 at_start: list[Callable[[], None]] = []  # These run after a job has started,
 at_end: list[Callable[[], None]] = []  # and these before it ends.
-# Each has advance(), and holds gradients for which another rank may be waiting.
-while_waiting: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def init(comm: Any = None, process_sets: Any = None) -> None:
@@ -109,15 +105,6 @@ def guarded(function: Callable[..., Any], *arguments: Any, **options: Any) -> An
         raise ValueError(str(error)) from error
     except tersum.Error as error:
         raise HorovodInternalError(str(error)) from error
-
-
-def wait(work: Any) -> None:
-    """Blocks until a Work has ended, and raises its error."""
-    while while_waiting and not work.done:
-        for step in list(while_waiting):
-            step.advance()
-        time.sleep(0.0002)
-    work.wait()
 
 
 def not_built(name: str, part: str, remedy: str) -> Any:

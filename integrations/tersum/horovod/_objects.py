@@ -11,7 +11,7 @@ import cloudpickle  # type: ignore[import-untyped, unused-ignore]
 from tersum._library import DTYPES
 
 from . import _job, _timeline
-from ._basics import guarded, wait
+from ._basics import guarded
 from .common.process_sets import global_process_set
 
 
@@ -28,7 +28,7 @@ def _call(kind: str, name: str | None, members: Any, data: bytearray, **options:
     full_name = "noname" if name is None else f"{operation}.{name}"
     work = guarded(members.start, kind, full_name, tensors, keep=memory, **options)
     _timeline.record(full_name, operation, work)
-    guarded(wait, work)
+    guarded(work.wait)
     return work
 
 

@@ -3,6 +3,7 @@
 import copy
 import os
 import signal
+from unittest import mock
 
 import pytest
 import tersum.horovod.torch as hvd
@@ -121,6 +122,37 @@ def elastic(rank, folder):
 
 def test_commits_and_state_dict_fetch_nothing_and_no_residual_arrives_twice(job, tmp_path):
     run(job, elastic, tmp_path)
+
+
+def by_host(rank, path):
+    """The first state is stored by rank, as releases until 2.0.0 did in host memory."""
+    replan = KeptExchange.replan
+
+    def by_rank(exchange, communicator, gradients, options):
+        replan(exchange, communicator, gradients, options._replace(by_host=False))
+
+    for way in by_rank, replan:
+        with mock.patch.object(KeptExchange, "replan", way):
+            train(*(parts := fresh(rank)), rank.rank, range(STEPS))
+        state = hvd.elastic.TorchState(*parts)
+        if rank.rank == 0:
+            save(path, *parts)
+            load(path, *(resumed := fresh(rank)))
+        else:
+            resumed = fresh(rank)
+        broadcast(*resumed)
+        assert_all_arrives(*resumed, 3)
+    expected = train(*parts, rank.rank, [STEPS])
+    state.restore()
+    assert torch.equal(train(*parts, rank.rank, [STEPS]), expected)
+    state.restore()
+    hvd.shutdown()
+    init()
+    assert_all_arrives(*parts, 3)
+
+
+def test_residuals_of_uneven_hosts_outlive_a_file_of_rank_0_a_commit_and_their_job(job, tmp_path):
+    run(job, by_host, tmp_path / "0.pt", hosts="aab")
 
 
 def saved_after_a_death(rank, path):

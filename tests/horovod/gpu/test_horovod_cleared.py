@@ -8,15 +8,16 @@ import torch
 from horovod_support import Given, distributed, flat, init, rand, run
 
 SHAPE = (64, 64)
+LINE = "goes on without error feedback"
 
 
-def trained(rank, letters, **settings):
+def trained(rank, letters, spec="preset:tiny", **settings):
     """b: a true pass, x: a false one, s: a step, h: one by hand, z and m: clearings, c: a save.
 
-    w clamps the weights, as a Wasserstein GAN does, d lets them decay, and r broadcasts them.
+    w clamps the weights, as a Wasserstein GAN does, d shifts them, and r broadcasts them.
     """
     model = Given(rank.device, [SHAPE])
-    optimizer = distributed(model, "preset:tiny", settings={"lr": 1, **settings})
+    optimizer = distributed(model, spec, settings={"lr": 1, **settings})
     (weight,), count = model.weights, 0
     weight.data += rank.rank * ("r" in letters)
     for letter in letters:
@@ -36,7 +37,7 @@ def trained(rank, letters, **settings):
         elif letter == "r":
             hvd.broadcast_parameters(model.state_dict(), 0)
         elif letter == "d":
-            weight.data.mul_(0.9)
+            weight.data.add_(0.125)
         elif letter == "c":
             copy.deepcopy(optimizer.state_dict())
         else:
@@ -51,16 +52,27 @@ def clearing(rank):
             got = trained(rank, letters, **settings)
             assert got.any() and not got[::2].any(), (letters, settings)
             assert torch.equal(got, trained(rank, letters.replace("x", ""), **settings))
-    assert torch.equal(trained(rank, "bhz" * 4), trained(rank, "bsz" * 4))
     assert torch.equal(trained(rank, "bsxwz" * 5 + "bs"), trained(rank, "bswz" * 5 + "bs"))
-    assert torch.equal(trained(rank, "bhzxzbhzbh"), trained(rank, "bhzbhzbh"))
     assert torch.equal(trained(rank, "xrzbszbs"), trained(rank, "bszbs"))
-    for letters in "bsxdz", "bhzxz":
-        with pytest.raises(RuntimeError, match="writes to the weights itself.*Freeze"):
-            trained(rank, letters * 5)
-    with pytest.raises(ValueError, match="only some ranks have cleared"):
+    with pytest.raises(RuntimeError, match="only some ranks have cleared"):
         trained(rank, "bszx" + "z" * rank.rank + "b")
 
 
-def test_a_cleared_reduction_has_never_happened(job):
+def test_a_cleared_reduction_has_never_happened(job, capfd):
     run(job, clearing)
+    assert LINE not in capfd.readouterr().err
+
+
+def doubtful(rank):
+    """Whatever was held back arrives after the state has gone, and 8 bits lose little."""
+    letters = "bszbszxdzbszbszbs"
+    exact = trained(rank, letters, "none")
+    assert (trained(rank, letters) - exact).norm() < 0.02 * exact.norm()
+    trained(rank, "bhzbhzbh")
+    with pytest.raises(RuntimeError, match="cannot tell which gradients.*preset:lean"):
+        trained(rank, "bszxdzb", "dgc:ratio=0.1")
+
+
+def test_any_other_loop_goes_on_without_state_unless_the_spec_defines_the_update(job, capfd):
+    run(job, doubtful)
+    assert capfd.readouterr().err.count(LINE) == 2

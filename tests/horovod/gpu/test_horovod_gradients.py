@@ -3,6 +3,7 @@
 import copy
 import os
 import signal
+import time
 
 import pytest
 import tersum.horovod.torch as hvd
@@ -125,6 +126,27 @@ def in_any_order(rank):
 def test_the_backward_pass_waits_for_no_rank(job):
     for weights in run(job, in_any_order, timeout=60):
         torch.testing.assert_close(weights, by_hand([[0, 1]] * 2, 2))
+
+
+def in_place_and_early(rank):
+    """The middle gradient is frozen after the first step, and has shared a bucket with the last."""
+    model = Given(rank.device, [(5,), (64, 64), (64, 64)])
+    optimizer = distributed(model, "qint:bits=4+ef")
+    train(model, optimizer, rank.rank, [0])
+    model.weights[1].requires_grad = False
+    optimizer.zero_grad()
+    addresses, before = [], optimizer.statistics()["sent_bytes"]
+    model.weights[2].register_hook(lambda gradient: addresses.append(gradient.data_ptr()))
+    model(rank.rank, 1).backward()
+    while optimizer.statistics()["sent_bytes"] < before + 64 * 64 // 2:
+        time.sleep(0.01)
+    optimizer.step()
+    assert [model.weights[2].grad.data_ptr()] == addresses
+    return flat(model)
+
+
+def test_gradients_are_reduced_in_place_and_leave_before_step(job):
+    assert torch.equal(*run(job, in_place_and_early, timeout=100))
 
 
 def two_models(rank, spec):

@@ -34,7 +34,7 @@ def forgotten(rank):
     model = apart(rank)
     optimizer = distributed(model)
     with pytest.raises(RuntimeError, match=MESSAGE):
-        for _ in range(2):  # These updates need no step().
+        for _ in range(3):  # These updates need no step().
             optimizer.zero_grad()
             sum(weight.sum() for weight in model.weights).backward()
             optimizer.synchronize()
@@ -81,6 +81,26 @@ def broadcast_after_the_first_step(rank):
             model.weights[2].data[0] = [torch.nan, -torch.nan][rank.rank]
 
 
+def shifted_for_each_pass(rank):
+    """Each rank adds its own noise, as SAM does too, and takes it away before the update."""
+    for updates_by_hand in False, True:
+        model = apart(rank)
+        optimizer = distributed(model)
+        for step in range(4):
+            optimizer.zero_grad()
+            weights = [weight.detach().clone() for weight in model.weights]
+            model.weights[0].data += 1 + rank.rank
+            model(rank.rank, step).backward()
+            optimizer.synchronize()
+            for weight, old in zip(model.weights, weights):
+                weight.data.copy_(old - weight.grad * updates_by_hand)
+            if not updates_by_hand:
+                with optimizer.skip_synchronize():
+                    optimizer.step()
+            if step == 0:
+                hvd.broadcast_parameters(model.state_dict(), 0)
+
+
 def uneven_steps(rank):
     """The ranks reach their second steps at different times, and then one has a new optimizer."""
     model = Given(rank.device)
@@ -100,6 +120,8 @@ def waived(rank):
         train(model, distributed(model, **options), rank.rank, range(3))
 
 
-@pytest.mark.parametrize("program", [broadcast_after_the_first_step, uneven_steps, waived])
+@pytest.mark.parametrize(
+    "program", [broadcast_after_the_first_step, shifted_for_each_pass, uneven_steps, waived]
+)
 def test_no_error_and_no_hang(job, program):
     run(job, program)

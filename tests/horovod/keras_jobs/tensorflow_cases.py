@@ -224,6 +224,18 @@ def test_dropped_variables_are_freed():
     assert reference() is None
 
 
+def test_a_second_model_gets_no_warning_about_a_resume(capfd):
+    for name in "first", "second":
+        variable = tf.Variable(tf.ones(2000), name=name)
+        for _ in range(2):
+            compression = hvd.Compression.spec(FEEDBACK)
+            result = gradients_of(lambda v=variable: v * 2, variable, compression=compression)
+        assert result.numpy().max() == 4
+        variable = None
+        gc.collect()
+    assert "residuals" not in capfd.readouterr().err
+
+
 @pytest.mark.parametrize("dtype", [tf.float16, tf.bfloat16, tf.float64])
 @pytest.mark.parametrize("compression", [hvd.Compression.none, hvd.Compression.fp16])
 def test_gradients_keep_their_dtype(dtype, compression):

@@ -48,7 +48,7 @@ def test_fit_and_a_tape_train_like_one_process():
     chosen += " or different_orders or parallel_calls or without_a_match or a_session_broadcasts"
     chosen += " or each_wrapping or only_some_have or after_any_loading or methods_of_a_tape"
     chosen += " or (the_last_layer and not True)"
-    chosen += " or (for_summed and graph) or (may_shift and eager)"
+    chosen += " or (for_summed and graph) or (may_shift and eager) or a_second_model"
     assert_cases_pass(*OF_KERAS, *OF_TENSORFLOW, "-k", chosen)
 
 
@@ -166,6 +166,25 @@ except tf.errors.OpError as error:
 def test_a_rank_that_leaves_after_its_first_bucket_fails_the_step(how):
     status, output = run_job("-c", LEAVING_EARLY.replace("LEAVE", how), TF_NUM_INTEROP_THREADS="1")
     assert status == 1 and re.search(r"the step has failed: .*rank 1", output), output
+
+
+PAUSING = """
+import time, torch
+from torch_cases import RANK, Gated, assert_trained_like, late
+model = Gated()
+for step in range(2):
+    model.step(step)
+model.zero_grad()
+(model.first, model.last)[RANK](torch.ones(1, (3, 8)[RANK])).sum().backward()
+time.sleep(8)
+model.step(2)
+assert_trained_like(model, late(3), 0)
+"""
+
+
+def test_different_passes_that_nobody_applies_may_be_followed_by_a_pause():
+    status, output = run_job("-c", PAUSING, backend="torch", TERSUM_TIMEOUT_MS="5000")
+    assert status == 0, output
 
 
 def test_the_example_learns_with_a_seventh_of_the_bytes(tmp_path):

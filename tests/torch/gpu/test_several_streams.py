@@ -12,7 +12,7 @@ import torch.distributed as dist
 from branches import SIZE, STEPS, Branch, compare_streams, weights_of
 from gpu_support import TWO_HOSTS, keep_busy
 from ports import free_port
-from tersum.horovod.torch._step import _FlagSum
+from tersum.horovod._host import early
 from tersum.torch import _compressed, _groups
 from tersum.torch._gradients import ddp, fsdp1
 from tersum.torch._gradients.clipping import Norms
@@ -152,19 +152,13 @@ def with_horovod(rank, model, options):
     return train(rank, model, optimizer, range(STEPS + 1))
 
 
-class LateSum(_FlagSum):
-    """It ends in the seventh hook, which then submits the gradients of all earlier ones."""
-
-    polls = 0
-
-    def is_done(self):
-        self.polls += 1
-        while self.polls >= 7 and not super().is_done():
-            time.sleep(0.0002)
-        return self.polls >= 7
+def late_opening(*arguments, propose=early._propose):
+    """The gradients of the first hooks then wait, and another thread submits them."""
+    time.sleep(0.02)
+    return propose(*arguments)
 
 
-@mock.patch("tersum.horovod.torch._step._FlagSum", LateSum)
+@mock.patch.object(early, "_propose", late_opening)
 def compare_horovod(rank, options):
     os.environ.pop("LOCAL_RANK", None)  # it counts only with LOCAL_WORLD_SIZE
     hvd.init()

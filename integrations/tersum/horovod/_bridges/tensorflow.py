@@ -16,7 +16,7 @@ from tersum._exchange.replicas import mixed
 from .._host.calls import Array
 from .._host.early import Backward, Site
 from .._host.reducer import Reducer
-from .._host.sources import Dense, Source, Sparse, source_of
+from .._host.sources import Dense, Source, Sparse, described, source_of
 from .._operator import graphs, host
 from .._operator.collectives import rows_spec, same_spec
 from ..common.exceptions import HorovodInternalError
@@ -238,7 +238,7 @@ def reduce(
     """
     if tf.distribute.get_strategy().num_replicas_in_sync > 1:
         raise ValueError("Horovod cannot run under a tf.distribute strategy: use one of the two")
-    sources = [source_of(v) if hasattr(v, "assign") else Source(v, False) for v in variables]
+    sources = [source_of(v) if hasattr(v, "assign") else described(v, False) for v in variables]
     prepared = [_prepared(gradient, reducer.options.sparse_as_dense) for gradient in gradients]
     checked = [value if source.is_variable else 0.0 for source, value in zip(sources, values)]
     arguments = reducer, Site(sources, applies), checked, prepared, tf.cast(scale, tf.float32)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import types
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -64,7 +63,7 @@ def _source_of(variable: Any) -> Source:
     if isinstance(variable, keras.Variable):
         return source_of(variable)
     dtype = keras.backend.standardize_dtype(variable.dtype)
-    return Source(types.SimpleNamespace(shape=variable.shape, dtype=dtype), is_variable=False)
+    return Source("a tensor", variable.shape, dtype, is_variable=False)
 
 
 def _may_overflow(gradients: Sequence[_Tensor | None]) -> bool:

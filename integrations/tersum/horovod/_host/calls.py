@@ -1,9 +1,9 @@
-"""Implements Horovod's collectives on NumPy arrays. All of them block."""
+"""Implements Horovod's collectives on NumPy arrays. All but start_allreduce() block."""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,20 +18,19 @@ from ..common.process_sets import global_process_set
 Array = NDArray[Any]
 
 
-def type_code(dtype: np.dtype[Any]) -> int:
-    """Returns the library's code for a dtype, or raises ValueError if it has none."""
-    if dtype.name not in _library.DTYPES:
+def type_code(name: str) -> int:
+    """Returns the library's code for the name of a dtype, or raises ValueError if it has none."""
+    if name not in _library.DTYPES:
         raise ValueError(
-            f"tensors of type {dtype.name} cannot be exchanged: "
-            f"use one of {', '.join(_library.DTYPES)}"
+            f"tensors of type {name} cannot be exchanged: use one of {', '.join(_library.DTYPES)}"
         )
-    return _library.DTYPES[dtype.name]
+    return _library.DTYPES[name]
 
 
-def _run(
+def _start(
     kind: str, arrays: Sequence[Array], name: str | None, process_set: Any, **options: Any
-) -> list[tuple[Array, list[int]]]:
-    """Makes a named call. It returns each result, with the rows from each rank if those vary.
+) -> tuple[Any, list[Array]]:
+    """Starts a named call. It returns the Work, and the outputs if they have the inputs' shapes.
 
     A call that blocks ends before the next one begins, so all calls without a name can share one.
     Ranks that make different calls then get an error, and do not wait for each other.
@@ -43,18 +42,27 @@ def _run(
     tensors = _job.Tensors(
         [array.ctypes.data for array in inputs],
         [array.ctypes.data for array in outputs] or [None] * len(inputs),
-        [type_code(array.dtype) for array in inputs],
+        [type_code(array.dtype.name) for array in inputs],
         [array.shape for array in inputs],
     )
     operation = kind.replace("_", "")
     full_name = "noname" if name is None else f"{operation}.{name}"
     work = guarded(members.start, kind, full_name, tensors, keep=(inputs, outputs), **options)
     _timeline.record(full_name, operation, work)
+    return work, outputs
+
+
+def _run(
+    kind: str, arrays: Sequence[Array], name: str | None, process_set: Any, **options: Any
+) -> list[tuple[Array, list[int]]]:
+    """Makes a named call. It returns each result, with the rows from each rank if those vary."""
+    members = _job.process_set(process_set)
+    work, outputs = _start(kind, arrays, name, process_set, **options)
     guarded(work.wait)
-    if keeps_shapes:
+    if outputs:
         return [(output, []) for output in outputs]
     results = []
-    for index, array in enumerate(inputs):
+    for index, array in enumerate(map(np.asarray, arrays)):
         address, rows = members.result(work, index)
         count = rows[members.communicator.rank] if kind == "reduce_scatter" else sum(rows)
         result = np.empty((count, *array.shape[1:]), array.dtype)
@@ -63,16 +71,27 @@ def _run(
     return results
 
 
+def start_allreduce(
+    arrays: Sequence[Array], op: int, process_set: Any, name: str | None = None, **options: Any
+) -> Callable[[], list[Array]]:
+    """Starts allreduce(), and returns a function that waits for its results."""
+    if op != Adasum and op not in OPERATORS:
+        raise ValueError(f"unknown op {op}: use hvd.Average, Sum, Adasum, Min, Max or Product")
+    kind, operator = ("adasum", "sum") if op == Adasum else ("all_reduce", OPERATORS[op])
+    work, outputs = _start(kind, arrays, name, process_set, op=operator, **options)
+
+    def finish() -> list[Array]:
+        guarded(work.wait)
+        return outputs
+
+    return finish
+
+
 def allreduce(
     arrays: Sequence[Array], op: int, process_set: Any, name: str | None = None, **options: Any
 ) -> list[Array]:
     """Reduces the arrays of all ranks. The options are `scales`, `remark` and `compressor`."""
-    if op == Adasum:
-        return [result for result, _ in _run("adasum", arrays, name, process_set, **options)]
-    if op not in OPERATORS:
-        raise ValueError(f"unknown op {op}: use hvd.Average, Sum, Adasum, Min, Max or Product")
-    results = _run("all_reduce", arrays, name, process_set, op=OPERATORS[op], **options)
-    return [result for result, _ in results]
+    return start_allreduce(arrays, op, process_set, name, **options)()
 
 
 def allgather(

@@ -1,21 +1,25 @@
 """Sends gradients while their backward pass goes on, before the vote that ends the step.
 
-That is a guess, which only the vote confirms. If it was wrong on any rank, all ranks roll the
-exchange back, and the step sends its gradients as if nothing had left early.
+Under TensorFlow and Keras that is a guess, which only the vote confirms. If it was wrong on any
+rank, all ranks roll the exchange back, and the step sends its gradients as if nothing had left
+early. Under horovod.torch each pass is a step. There the opening alone decides, so the gradients
+need no copies.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from .._basics import Sum
 from . import calls
+from .calls import Array
 from .sources import Dense, Gradient, Source
 from .vote import Early, Vote, digest
 
@@ -25,8 +29,9 @@ _MOST_MISSES = 3  # in a row. A site then stops guessing, since each miss sends 
 class Site:
     """A place in a program that reduces the same list of variables in each step."""
 
-    def __init__(self, sources: Sequence[Source], applies: bool) -> None:
-        self.sources, self.applies = list(sources), applies
+    def __init__(self, sources: Sequence[Source], applies: bool, is_certain: bool = False) -> None:
+        """`is_certain`: what it offers is no guess, and no other variable takes the exchange."""
+        self.sources, self.applies, self.is_certain = list(sources), applies, is_certain
         counts = collections.Counter(sources)
         self.eligible = {source for source in sources if source.is_variable and counts[source] == 1}
         self.misses = 0
@@ -40,12 +45,12 @@ class Backward(NamedTuple):
     scale: float
 
 
-def _all_propose(opening: int, proposal: int, process_set: Any) -> bool:
-    """Returns whether all ranks have made this proposal. A rank in hvd.join() makes none."""
+def _propose(opening: int, proposal: int, flags: Array, process_set: Any) -> Array | None:
+    """Returns the sums of the flags if all ranks propose this. A rank in hvd.join() does not."""
     slots = np.zeros(process_set.size(), np.int64)
     slots[process_set.rank()] = proposal
-    (slots,) = calls.allreduce([slots], Sum, process_set, f"opening {opening:x}")
-    return bool((slots == proposal).all())
+    slots, flags = calls.allreduce([slots, flags], Sum, process_set, f"opening {opening:x}")
+    return flags if (slots == proposal).all() else None
 
 
 class _Attempt:
@@ -56,13 +61,13 @@ class _Attempt:
     """
 
     def __init__(self, plan: Any, backward: Backward, opening: int, process_set: Any) -> None:
-        self.backward, self.opening = backward, opening
+        self.backward, self.opening, self.is_certain = backward, opening, backward.site.is_certain
         self.totals: dict[Source, Gradient] = {}  # the sums, if the step has earlier passes
-        self.sent: dict[Source, Dense] = {}  # the copies that the exchange overwrites
+        self.sent: dict[Source, Dense] = {}  # what the exchange overwrites
         self.is_agreed: bool | None = None  # None while the opening is pending
         self.is_cancelled = False
         self.failure: Exception | None = None
-        self._plan, self._lock = plan, threading.Lock()
+        self._plan, self.lock = plan, threading.Lock()
         self._queued: dict[Source, Dense] = {}
         proposal = 1 + digest(plan.signature(backward.site.sources))
         self.thread = threading.Thread(
@@ -70,31 +75,40 @@ class _Attempt:
         )
 
     def _open(self, proposal: int, process_set: Any) -> None:
-        try:
-            self.is_agreed = _all_propose(self.opening, proposal, process_set)
-        except Exception:  # The vote fails for the same reason, and raises it.
-            self.is_agreed = False
+        flags = None
+        with contextlib.suppress(Exception):  # The vote fails for the same reason, and raises it.
+            flags = _propose(self.opening, proposal, self._plan.flags, process_set)
+        with self.lock:
+            try:
+                is_wanted = flags is not None and not (self.is_cancelled and self.is_certain)
+                self.is_agreed = is_wanted and self._plan.begin_early(flags)
+            except Exception as error:
+                self.is_agreed, self.failure = False, error
         self._flush()
 
     def add(self, source: Source, total: Gradient, staged: Dense) -> None:
-        with self._lock:
+        with self.lock:
             self.totals[source], self._queued[source] = total, staged
         self._flush()
 
     def cancel(self) -> None:
         """Nothing is submitted after it has returned."""
-        with self._lock:
+        with self.lock:
             self.is_cancelled = True
 
     def _flush(self) -> None:
-        with self._lock:
+        with self.lock:
             if not self.is_agreed or self.is_cancelled or self.failure:
                 return
             queued, self._queued = self._queued, {}
             try:
+                if not (self.is_certain or self.sent):  # Other ranks may have guessed otherwise.
+                    self._plan.hold_deadlines(True)
                 for source, staged in queued.items():
                     self._plan.submit(source, staged, self.backward.scale)
                     self.sent[source] = staged
+                if queued and self.is_certain and len(self.sent) == len(self.backward.site.sources):
+                    self._plan.skip_rest()
             except Exception as error:
                 self.failure = error
 
@@ -143,7 +157,7 @@ class EarlyStart:
         if attempt is None:
             return Early(set(), 0, max(self._rollbacks, self._due), self._absences)
         is_agreed, is_own = attempt.is_agreed, self._own(backward) is not None
-        may_send = is_agreed is not False
+        may_send = is_agreed is not False and not attempt.is_certain  # on a guess
         return Early(
             set(attempt.totals) if may_send and is_own else set(),
             attempt.opening if is_agreed is None else 0,
@@ -155,10 +169,16 @@ class EarlyStart:
         """Answers the openings in which other ranks wait for this one, and waits for its own."""
         own = self._attempt.opening if self._attempt else 0
         for opening in sorted(vote.openings - {0, own}):
-            _all_propose(opening, 0, self._process_set)
+            _propose(opening, 0, self._plan.flags, self._process_set)
         if self._attempt is not None:
             self._attempt.thread.join()
         self._absences = vote.absences + (not vote.has_all_ranks)
+
+    def fixed(self) -> set[Source] | None:
+        """Returns the variables that may take the exchange, if an opening has settled them."""
+        attempt = self._attempt
+        is_fixed = attempt is not None and attempt.is_certain and attempt.is_agreed
+        return attempt.backward.site.eligible if attempt and is_fixed else None
 
     def settle(self, backward: Backward | None, vote: Vote, fits: bool) -> dict[Source, Dense]:
         """Returns what has left early and counts for this step. It rolls all else back.
@@ -173,8 +193,10 @@ class EarlyStart:
             rollbacks += bool(vote.early if vote.has_all_ranks else sent)
         if self._rollbacks < rollbacks:
             self._due, sent = rollbacks, {}
-            if vote.has_all_ranks or not self._plan.is_on_device:  # There it is collective.
+            if vote.has_all_ranks:  # It may be collective.
                 self._roll_back_to(rollbacks)
+        if vote.has_all_ranks:
+            self._plan.hold_deadlines(False)
         if attempt is not None and attempt.sent:
             site, self._missed = attempt.backward.site, None if sent else attempt.backward
             site.misses = 0 if sent else site.misses + 1
@@ -189,6 +211,12 @@ class EarlyStart:
         """Sends no more of the present pass. All ranks take it back after the next vote."""
         if self._attempt is not None:
             self._attempt.cancel()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Submits nothing while the block runs."""
+        with self._attempt.lock if self._attempt else contextlib.nullcontext():
+            yield
 
     def forget(self) -> None:
         """Stops to use exchanges that are about to be freed."""

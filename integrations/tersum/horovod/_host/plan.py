@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import copy
 import math
 import secrets
 import threading
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,7 +17,6 @@ import numpy as np
 import tersum
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
-from tersum._exchange.layouts import planned_shape
 from tersum._library import DTYPES
 from tersum._work import Work
 
@@ -26,55 +24,120 @@ from .. import _job, _timeline
 from .._basics import Sum, at_end
 from .._compression import FP16Compressor
 from .._objects import allgather_object, broadcast_object
-from . import calls
 from .calls import Array
 from .checkpoints import Saved
 from .early import EarlyStart
 from .options import Options
 from .replicas import Replicas
 from .sources import Dense, Source, memory_of
+from .vote import Vote
 
 _DTYPE_NAMES = {code: name for name, code in DTYPES.items()}
 _plans: weakref.WeakSet[Plan] = weakref.WeakSet()
 
 
-class Plan:
-    """An exchange for all variables that have had a dense gradient, with their residuals.
+class Part:
+    """One exchange of a Plan, with the variables that it reduces."""
 
-    It grows when further variables get gradients. A step skips those that have none. When only
-    some of its variables resume from a checkpoint, the others stay behind in an earlier plan.
+    def __init__(self, plan: Plan) -> None:
+        self.exchange = kept.KeptExchange()
+        self.names: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
+        # The names under which a checkpoint has put variables into the exchange, until their step.
+        self.reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
+        self.places: dict[str, int] = {}  # the exchange's index of each name
+        self.works: list[Work] = []  # of the present step
+        self.failure = ""  # why the residuals are gone
+        self._plan = weakref.proxy(plan)
+
+    def close(self, reason: str) -> None:
+        """Frees the exchange, and drops its residuals."""
+        if self.exchange.is_stateful:
+            self.failure = f"they were dropped before the model was saved, when {reason}"
+        self.exchange.forget()
+        self.exchange.close()
+        self.names.clear()
+        self.reserved.clear()
+        self.works = []
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
+        return self.exchange.is_stateful or bool(self.failure)
+
+    def fetch(self) -> list[bytearray]:
+        """Returns this rank's state, and on rank 0 those of the others too."""
+        states, missing = self.exchange.fetch()
+        if missing:
+            message = f"the checkpoint lacks the other ranks' residuals: {missing}"
+            warnings.warn(message, stacklevel=2)
+        return states
+
+    def saved(self) -> Saved | None:
+        """Returns the state for a file of Keras, if any."""
+        exchange = self.exchange
+        with self._plan.lock:
+            if not exchange.is_stateful:
+                return Saved([], [], 1.0, {}, {}, self.failure) if self.failure else None
+            self._plan.early.cancel()
+            exchange.holds_step = True  # What has left early is no part of the state.
+            try:
+                states, raw = self.fetch(), exchange.velocities()
+            finally:
+                exchange.holds_step = False
+            velocities = {
+                one.name: np.frombuffer(raw[one.name], _DTYPE_NAMES[one.dtype]).reshape(one.shape)
+                for one in exchange.gradients
+                if one.name in raw
+            }
+            names = {**self.reserved, **self.names}
+            return Saved(exchange.gradients, states, exchange.loss_scale or 1.0, velocities, names)
+
+
+class Plan:
+    """The exchanges for all variables that have had a dense gradient, with their residuals.
+
+    It grows when further variables get gradients. A step skips those that have none. Each device
+    has a Part. When only some of a part's variables resume from a checkpoint, the others stay
+    behind in it, and a new one takes its place.
     """
+
+    # The opening and the vote reduce these numbers, for begin_early() and begin().
+    flags: Array = np.zeros(1, np.int64)
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._exchange = kept.KeptExchange()
-        self._names: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
+        self.parts: list[Part] = []
+        self._growing: dict[Any, Part] = {}  # the part that takes a device's new variables
         self.identity = ""  # the same on all ranks, and new whenever the plan changes
         self.avoids_device = False  # whether gradients on a GPU must be staged in host memory
-        self._places: dict[str, int] = {}  # the exchange's index of each name
-        self._works: list[Work] = []  # of the present step
         self.other_counts: collections.Counter[str] = collections.Counter()
         self.replicas = Replicas(options.process_set)
         self.early = EarlyStart(self, options.process_set)
         self.lock = threading.RLock()  # for a step, since any thread may save
-        # The names under which a checkpoint has put variables into the exchange, until their step.
-        self._reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
-        self._failure = ""  # why the residuals are gone
-        self._earlier: list[Plan] = []
         _plans.add(self)
 
     def close(self, reason: str = "a step has failed") -> None:
         """Frees the exchanges and drops their residuals. The next step plans anew."""
         self.early.forget()
-        while self._earlier:
-            self._earlier.pop().close(reason)
-        if self._exchange.is_stateful:
-            self._failure = f"they were dropped before the model was saved, when {reason}"
-        self._exchange.forget()
-        self._exchange.close()
-        self._names.clear()
-        self._reserved.clear()
-        self.identity, self._works = "", []
+        for part in self.parts:
+            part.close(reason)
+        self._keep([part for part in self.parts if part in self._growing.values()])
+        self.identity = ""
+
+    def _keep(self, parts: list[Part]) -> None:
+        """Forgets all other parts, which must be closed, but not their counters."""
+        for part in self.parts:
+            self.other_counts.update({} if part in parts else _counters_of(part))
+        self.parts = parts
+        self._growing = {device: part for device, part in self._growing.items() if part in parts}
+
+    def set_aside(self) -> None:
+        """Gives up exchanges that differ from those of another rank."""
+        self.close("the ranks' variables changed")
+
+    def end_job(self) -> None:
+        """Frees the exchanges, which would otherwise outlive their job."""
+        self.close("hvd.shutdown() was called")
 
     @contextlib.contextmanager
     def closed_on_failure(self) -> Iterator[None]:
@@ -87,133 +150,124 @@ class Plan:
 
     def counters(self) -> collections.Counter[str]:
         """Returns this rank's counters, with those of the gradients that take other ways."""
-        counters = self._exchange.counters()
-        for plan in self._earlier:
-            counters += plan._exchange.counters()
-        del counters["steps"]  # A step may have no dense gradient.
-        return counters + self.other_counts
+        return sum(map(_counters_of, self.parts), self.other_counts.copy())
 
     def signature(self, sources: Sequence[Source]) -> str:
         """Returns a text that is equal on the ranks whose plans hold these variables alike."""
-        plans = *self._earlier, self
-        return repr([(plan.identity, [plan._names.get(s) for s in sources]) for plan in plans])
+        parts = [part for part in self.parts if part.exchange.gradients]
+        return repr((self.identity, [[part.names.get(s) for s in sources] for part in parts]))
 
     def holds(self, source: Source) -> bool:
         """Returns whether one of its exchanges has a variable."""
-        return any(source in plan._names for plan in (*self._earlier, self))
+        return any(source in part.names for part in self.parts)
 
-    def include(self, sources: Sequence[Source]) -> None:
-        """Adds the variables that are missing, and keeps the residuals. This is collective."""
-        new = [source for source in sources if not self.holds(source)]
-        if not new:
-            return
-        reserved = [self._reserved.get(source) for source in new], set(self._reserved.values())
-        own = set(self._names.values()), [s.name for s in new], secrets.token_hex(8), reserved
+    @property
+    def has_state(self) -> bool:
+        """Whether it has residuals, or has lost them."""
+        return any(part.has_state for part in self.parts)
+
+    def has_loaded(self, sources: Sequence[Source]) -> bool:
+        """Returns whether this rank has loaded a state that begin() must take."""
+        return any(source.loaded for source in sources)
+
+    # ---- planning, which is collective ----
+
+    def begin_early(self, flags: Array) -> bool:
+        """Returns whether a step may begin at its opening, in any thread, in place of begin()."""
+        return True
+
+    def begin(self, vote: Vote, sources: Sequence[Source], wanted: Sequence[Source]) -> None:
+        """Takes what a rank has loaded for `sources`, and makes places for those in `wanted`."""
+        if vote.has_loaded and vote.has_all_ranks:
+            self._resume(sources)
+        self._include(wanted)
+
+    def _include(self, sources: Sequence[Source]) -> None:
+        """Adds the variables that are missing, and keeps the residuals."""
+        new = sorted((s for s in sources if not self.holds(s)), key=lambda one: one.position)
+        for device in dict.fromkeys(source.device for source in new):
+            self._grow(self._part_of(device), [one for one in new if one.device == device])
+
+    def _part_of(self, device: Any) -> Part:
+        if device not in self._growing:
+            self._growing[device] = Part(self)
+            self.parts.append(self._growing[device])
+        return self._growing[device]
+
+    def _grow(self, part: Part, new: Sequence[Source]) -> None:
+        reserved = [part.reserved.get(source) for source in new], set(part.reserved.values())
+        own = set(part.names.values()), [s.name for s in new], secrets.token_hex(8), reserved
         answers = allgather_object(own, process_set=self._options.process_set)
         # Ranks free dropped variables at different times, and may name their variables differently.
         alive = set.intersection(*(answer[0] for answer in answers))
         _, new_names, self.identity, _ = answers[0]
         # Only the rank whose checkpoint was chosen has reserved names.
         saved_names, kept_free = max((answer[3] for answer in answers), key=lambda one: len(one[1]))
-        for source, name in list(self._names.items()):
+        for source, name in list(part.names.items()):
             if name not in alive:
-                del self._names[source]
-        present = self._exchange.gradients
+                del part.names[source]
+        present = part.exchange.gradients
         planned = [one for one in present if one.name in alive or one.name in kept_free]
         taken = {gradient.name for gradient in present}
         for source, name, saved_name in zip(new, new_names, saved_names):
-            self._reserved.pop(source, None)
-            source.plan = weakref.ref(self)
+            part.reserved.pop(source, None)
+            source.plan = weakref.ref(part)
             if saved_name is None:
                 while name in taken:
                     name = f"{len(taken)}.{name}"
                 taken.add(name)
-                kind = planned_shape(source.shape), calls.type_code(source.dtype)
-                planned.append(kept.Planned(name, *kind, 0, source.on_device))
-            self._names[source] = saved_name or name
+                planned.append(source.planned(name))
+            part.names[source] = saved_name or name
         if planned != present:
-            self._replan(planned)
+            positions = {name: source.position for source, name in part.names.items()}
+            self._replan(part, sorted(planned, key=lambda one: positions.get(one.name, 0)))
 
-    def _replan(
-        self,
-        planned: Sequence[kept.Planned],
-        states: Sequence[Any] = (),
-        velocities: Mapping[str, Array] | None = None,
-    ) -> None:
-        """Makes a new exchange, with this state or the present one. This is collective."""
-        options = self._options
-        communicator = _job.process_set(options.process_set).communicator
-        chosen = kept.Options(
-            options.spec or "",
-            "*=fp16" if options.compression is FP16Compressor and options.spec else "",
-            sums=options.op == Sum,
-            momentum=options.momentum or 0.0,
-            fetchable=True,
-        )
-        for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
-        self._places = {gradient.name: index for index, gradient in enumerate(planned)}
+    def _replan(self, part: Part, planned: Sequence[kept.Planned]) -> None:
+        """Makes a new exchange, with the state of the last one."""
+        part.places = {gradient.name: index for index, gradient in enumerate(planned)}
         with self.closed_on_failure():
-            chosen = muon.options_for(for_muon, chosen, communicator.rank == 0)
-            self._make_exchange(communicator, planned, chosen)
-            if states:
-                self._exchange.load(states)
-            else:
-                self._exchange.restore()
-            self._check_momentum()
-            if velocities is not None:
-                self._exchange.set_velocities({k: memory_of(v)[0] for k, v in velocities.items()})
-            self._failure = ""
+            self._make_exchange(part, planned)
+            part.exchange.restore()
+            part.failure = ""
 
-    def _make_exchange(
-        self, communicator: Any, planned: Sequence[kept.Planned], options: kept.Options
+    def _make_exchange(self, part: Part, planned: Sequence[kept.Planned]) -> None:
+        """Makes it for Keras, and checks the momentum of its compressors."""
+        options, momentum = self._options, self._options.momentum
+        rules = "*=fp16" if options.compression is FP16Compressor and options.spec else ""
+        chosen = kept.Options(options.spec or "", rules, momentum=momentum or 0.0, fetchable=True)
+        for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
+        planned = [one._replace(undoes_momentum=bool(momentum)) for one in planned]
+        self._create(part, planned, chosen, for_muon)
+        for applied in set(part.exchange.momenta().values()) - {0}:
+            if momentum is None or (momentum and not math.isclose(momentum, applied, rel_tol=1e-6)):
+                raise ValueError(
+                    f"the compressor applies a momentum of {applied:g}: use a "
+                    "DistributedOptimizer of SGD with that momentum or none, and without "
+                    "nesterov, or use another compressor"
+                )
+
+    def _create(
+        self, part: Part, planned: Sequence[kept.Planned], chosen: kept.Options, for_muon: list[str]
     ) -> None:
         """Makes it in host memory if the build or the compressor cannot use the GPU."""
+        communicator = _job.process_set(self._options.process_set).communicator
+        options = muon.options_for(for_muon, chosen, communicator.rank == 0)
         gradients = [
             one._replace(position=index, on_device=one.on_device and not self.avoids_device)
             for index, one in enumerate(planned)
         ]
-        gradients = [one._replace(undoes_momentum=bool(options.momentum)) for one in gradients]
         try:
-            self._exchange.replan(communicator, gradients, options)
+            options = options._replace(sums=self._options.op == Sum)
+            part.exchange.replan(communicator, gradients, options)
         except tersum.Error as error:
             if error.code != "Unsupported" or not any(one.on_device for one in gradients):
                 raise
             warnings.warn(f"gradients on GPUs go through host memory: {error}", stacklevel=2)
             self.avoids_device = True
-            self._make_exchange(communicator, planned, options)
+            self._create(part, planned, chosen, for_muon)
 
-    @property
-    def is_on_device(self) -> bool:
-        """Whether one of its exchanges has gradients on a GPU."""
-        plans = *self._earlier, self
-        return any(one.on_device for plan in plans for one in plan._exchange.gradients)
-
-    @property
-    def has_state(self) -> bool:
-        """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
-        return self._exchange.is_stateful or bool(self._failure)
-
-    def saved(self) -> Saved | None:
-        """Returns the state for a checkpoint, if any. Rank 0 fetches that of the other ranks."""
-        with self.lock:
-            if not self._exchange.is_stateful:
-                return Saved([], [], 1.0, {}, {}, self._failure) if self._failure else None
-            self.early.cancel()
-            self._exchange.holds_step = True  # What has left early is no part of the state.
-            try:
-                states, missing = self._exchange.fetch()
-                velocities = self._read_velocities()
-            finally:
-                self._exchange.holds_step = False
-            if missing:
-                message = f"the checkpoint lacks the other ranks' residuals: {missing}"
-                warnings.warn(message, stacklevel=2)
-            scale = self._exchange.loss_scale or 1.0
-            names = {**self._reserved, **self._names}
-            return Saved(self._exchange.gradients, states, scale, velocities, names)
-
-    def resume(self, sources: Sequence[Source]) -> None:
-        """Goes on from the checkpoint that some rank has loaded for `sources`. Collective."""
+    def _resume(self, sources: Sequence[Source]) -> None:
+        """Goes on from the file of Keras that some rank has loaded for `sources`."""
         loaded = collections.Counter(source.loaded for source in sources if source.loaded)
         saved = max(loaded, key=loaded.__getitem__, default=Saved([], [], 1.0, {}, {}))
         restored = [source for source in saved.names if source.loaded is saved]
@@ -226,100 +280,96 @@ class Plan:
             message = f"training resumes without some residuals of compression: {missing}"
             warnings.warn(message, stacklevel=2)
         own = set(restored)
-        staying = [{n for s, n in p._names.items() if s not in own} for p in (*self._earlier, self)]
+        self._keep([part for part in self.parts if part.exchange.gradients])
+        staying = [{n for s, n in part.names.items() if s not in own} for part in self.parts]
         first = [i for i, source in enumerate(sources) if source in own] if len(loaded) > 1 else []
         common = saved.planned, saved.scale, saved.velocities, staying, first
         planned, scale, velocities, staying, first = broadcast_object(
             common, members.ranks[holder], process_set=process_set
         )
         self._leave_behind(staying)
-        on_device = any(source.on_device for source in sources)
-        self._replan([one._replace(on_device=on_device) for one in planned], states, velocities)
-        self._exchange.set_loss_scale(scale)
+        part, on_device = self._part_of(None), any(source.on_device for source in sources)
+        self._replan(part, [one._replace(on_device=on_device) for one in planned])
+        with self.closed_on_failure():
+            if states:
+                part.exchange.load(states)
+            part.exchange.set_velocities({k: memory_of(v)[0] for k, v in velocities.items()})
+            part.exchange.set_loss_scale(scale)
         if holder == process_set.rank():
             for source in restored:
-                self._reserved[source], source.plan = saved.names[source], weakref.ref(self)
+                part.reserved[source], source.plan = saved.names[source], weakref.ref(part)
         if first:  # The step's other variables have their residuals from another exchange.
-            self.include([sources[index] for index in first])
-            self.resume(sources)
+            self._include([sources[index] for index in first])
+            self._resume(sources)
         for source in sources:
             source.loaded = None
 
     def _leave_behind(self, staying: Sequence[set[str]]) -> None:
-        """Begins a new exchange. Each plan so far keeps only the variables with these names."""
-        last = copy.copy(self)
-        plans, last._earlier, self._earlier, self._works = [*self._earlier, last], [], [], []
-        self._exchange, self.identity = kept.KeptExchange(), ""
-        self._names, self._reserved = weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary()
-        for plan, names in zip(plans, staying):
-            for source, name in list(plan._names.items()):
+        """Lets no part grow any more. Each keeps only the variables with these names."""
+        for part, names in zip(self.parts, staying):
+            for source, name in list(part.names.items()):
                 if name not in names:
-                    del plan._names[source]
-                elif source.plan() is self:
-                    source.plan = weakref.ref(plan)
-            if names:
-                self._earlier.append(plan)
-            else:
-                plan.close()
-                counters = plan._exchange.counters()
-                del counters["steps"]
-                self.other_counts.update(counters)
+                    del part.names[source]
+            if not names:
+                part.close("a checkpoint was loaded")
+        self._keep([part for part, names in zip(self.parts, staying) if names])
+        self._growing, self.identity = {}, ""
 
-    def _read_velocities(self) -> dict[str, Array]:
-        """Returns copies of the velocities, in host memory."""
-        planned = self._exchange.with_velocity()
-        return {
-            name: np.frombuffer(one, _DTYPE_NAMES[planned[name].dtype]).reshape(planned[name].shape)
-            for name, one in self._exchange.velocities().items()
-        }
-
-    def _check_momentum(self) -> None:
-        """Raises ValueError if a compressor applies another momentum than the optimizer."""
-        applied = {name: value for name, value in self._exchange.momenta().items() if value}
-        own = self._options.momentum
-        for momentum in set(applied.values()):
-            if own is None or (own and not math.isclose(own, momentum, rel_tol=1e-6)):
-                raise ValueError(
-                    f"the compressor applies a momentum of {momentum:g}: use a "
-                    "DistributedOptimizer of SGD with that momentum or none, and without "
-                    "nesterov, or use another compressor"
-                )
+    # ---- a step ----
 
     def submit(self, source: Source, gradient: Dense, scale: float) -> None:
         """Starts to reduce the gradient of a variable that the plan holds, in place.
 
         scale: the factor by which the loss was multiplied.
         """
-        plan = next(plan for plan in (*self._earlier, self) if source in plan._names)
-        plan._exchange.set_loss_scale(scale)
-        name, (memory, stream) = plan._names[source], memory_of(gradient)
-        plan._works.append(plan._exchange.submit({plan._places[name]: memory}, stream))
-        _timeline.record(f"allreduce.{name}", "allreduce", plan._works[-1])
+        part = next(part for part in self.parts if source in part.names)
+        if not part.works and 0 < scale < math.inf:
+            part.exchange.set_loss_scale(scale)
+        name, (memory, stream) = part.names[source], memory_of(gradient)
+        part.works.append(part.exchange.submit({part.places[name]: memory}, stream))
+        _timeline.record(f"allreduce.{name}", "allreduce", part.works[-1])
 
-    def end_step(self, results: Mapping[Source, Dense], has_overflow: bool) -> None:
-        """Skips the variables that were not submitted, and waits until the others have `results`.
+    def hold_deadlines(self, is_held: bool) -> None:
+        """Stops the exchanges' deadlines, or lets them begin."""
+        for part in self.parts:
+            part.exchange.hold_deadlines(is_held)
+
+    def skip_rest(self) -> None:
+        """Skips the variables that have not been submitted in this step."""
+        for part in self.parts:
+            if part.works:
+                part.exchange.skip_rest()
+
+    def end_step(self, has_overflow: bool) -> None:
+        """Calls skip_rest(), and waits until the submitted gradients hold their results.
 
         has_overflow: whether any gradient of the step is not finite on some rank. Such a step
             leaves the residuals as they were, since loss scaling will skip it.
         """
-        used = [plan for plan in (*self._earlier, self) if plan._works]
-        for plan in used:
-            plan._exchange.skip_rest()
-        for plan in used:
-            for work in plan._works:
-                work.wait()
-            plan._works = []
-            if has_overflow:
-                plan._exchange.rollback()
-                continue
-            plan._exchange.commit()
+        self.skip_rest()
+        for part in self.parts:
+            if works := part.works:
+                for work in works:
+                    work.wait()
+                part.works = []
+                part.exchange.rollback() if has_overflow else self._commit(part)
+
+    def _commit(self, part: Part) -> None:
+        """Under tapes and Keras, each result counts as applied."""
+        part.exchange.commit()
 
     def roll_back(self) -> None:
         """Discards the present step of each exchange. All ranks must do so equally often."""
-        for plan in *self._earlier, self:
-            if plan._exchange.gradients:
-                plan._exchange.rollback()
-            plan._works = []
+        for part in self.parts:
+            if part.exchange.gradients:
+                part.exchange.rollback()
+            part.works = []
+
+
+def _counters_of(part: Part) -> collections.Counter[str]:
+    counters = part.exchange.counters()
+    del counters["steps"]  # A step may have no dense gradient.
+    return counters
 
 
 _of_tapes: dict[tuple[object, ...], Plan] = {}
@@ -333,10 +383,9 @@ def plan_of_tapes(options: Options) -> Plan:
     return _of_tapes[key]
 
 
-def _close_all() -> None:
-    """Frees all exchanges, which would otherwise outlive their job."""
+def _end_job() -> None:
     for plan in list(_plans):
-        plan.close("hvd.shutdown() was called")
+        plan.end_job()
 
 
-at_end.append(_close_all)
+at_end.append(_end_job)

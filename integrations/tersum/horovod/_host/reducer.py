@@ -14,7 +14,7 @@ from . import calls, plain
 from .checkpoints import load_deferred
 from .early import Backward
 from .options import Options
-from .plan import Plan, plan_of_tapes
+from .plan import Plan
 from .sources import (
     Dense,
     Gradient,
@@ -28,7 +28,7 @@ from .sources import (
     kind_of,
     times,
 )
-from .vote import Vote
+from .vote import Ballot, Vote
 
 _COUNTERS = "steps", "sent_bytes", "dense_bytes"
 
@@ -40,20 +40,20 @@ def _on_host(_: Source, gradient: Dense) -> Dense:
     return np.array(gradient, order="C")
 
 
-class _Step(NamedTuple):
+class Step(NamedTuple):
     """The arguments of reduce(), when the step's backward passes have been added up."""
 
     sources: Sequence[Source]
     gradients: Sequence[Gradient]
     checksums: Sequence[int | None]
-    kinds: Sequence[type] | None  # those that a graph has fixed
     scale: float
-    applies: bool
-    may_overflow: bool
-    stage: Stage
     backward: Backward | None
+    kinds: Sequence[type] | None = None  # those that a graph has fixed
+    applies: bool = True
+    may_overflow: bool = False
+    stage: Stage = _on_host
 
-    def part(self, indices: Sequence[int]) -> _Step:
+    def part(self, indices: Sequence[int]) -> Step:
         """Returns the step of some of the variables."""
         return self._replace(
             sources=[self.sources[index] for index in indices],
@@ -80,7 +80,7 @@ def _combined(first: Any, second: Any) -> int:
     return 2 * hash((first, second)) + int((first | second) & 1)
 
 
-def _refuse_doubtful(vote: Vote, step: _Step) -> None:
+def _refuse_doubtful(vote: Vote, step: Step) -> None:
     """Raises ValueError on all ranks for a gradient that may be a changed sum, or may need one."""
     for index, (source, checksum) in enumerate(zip(step.sources, step.checksums)):
         if checksum and checksum % 2 and vote.is_reduced(index):
@@ -93,17 +93,17 @@ def _refuse_doubtful(vote: Vote, step: _Step) -> None:
 
 
 class Reducer:
-    """Accumulates and reduces gradients. It never changes those that it gets.
+    """Accumulates and reduces gradients. The exchange overwrites only what a Stage returns.
 
     Dense gradients of variables go through a gradient exchange, and sparse ones are all-gathered.
     """
 
-    def __init__(self, options: Options, to_tensor: Callable[[Any], Any], is_tape: bool) -> None:
+    def __init__(self, options: Options, to_tensor: Callable[[Any], Any], plan: Plan) -> None:
         """`to_tensor` converts an array for a compressor class of the program's own."""
         self.options = options
         self.local: set[Source] = set()  # the variables that each rank keeps for itself
         self.passes = 0  # the backward passes since the last step
-        self.plan = plan_of_tapes(options) if is_tape else Plan(options)
+        self.plan = plan
         self._to_tensor = to_tensor
         self._offering = threading.Lock()
         self._sums: dict[Source, Gradient] = {}
@@ -184,7 +184,8 @@ class Reducer:
         """
         kinds = list(map(kind_of, gradients)) if is_graph else None
         with self.plan.lock:
-            self.check, checksums = None, []
+            checksums: list[int | None] = []
+            self.check = None
             for index, source in enumerate(sources):
                 source.reductions += 1
                 if not (applies and source.pending and not source.pending[0].is_local):
@@ -193,8 +194,8 @@ class Reducer:
                     checksums.append(_take_mark(source, gradients[index]))
                 else:
                     checksums.append(hash_of(index) if hash_of else None)
-            options = scale, applies, may_overflow, stage, backward
-            step = self._accumulate(_Step(sources, gradients, checksums, kinds, *options))
+            options = scale, backward, kinds, applies, may_overflow, stage
+            step = self._accumulate(Step(sources, gradients, checksums, *options))
             results = None if step is None else list(step.gradients)
             if step is not None and not self.is_alone(sources):
                 results = guarded(self._step, step)
@@ -203,7 +204,7 @@ class Reducer:
                     source.pending.popleft()
             return results
 
-    def _accumulate(self, step: _Step) -> _Step | None:
+    def _accumulate(self, step: Step) -> Step | None:
         """Adds a backward pass to the sums. After a step's last one it returns these."""
         if self.options.passes == 1:
             return step
@@ -227,7 +228,7 @@ class Reducer:
         self._sums_may_overflow &= bool(self._sums)
         return step
 
-    def _step(self, step: _Step) -> list[Gradient]:
+    def _step(self, step: Step) -> list[Gradient]:
         """Reduces the gradients that all ranks share, and scales the local ones."""
         results, indices = list(step.gradients), []
         for index, source in enumerate(step.sources):
@@ -238,7 +239,12 @@ class Reducer:
             elif not is_scaled and self.options.scale_local_gradients:
                 results[index] = times(results[index], 1 / self.options.process_set.size())
         shared = step.part(indices)
-        vote = self._vote(shared, step.may_overflow and not all(map(is_finite, step.gradients)))
+        has_overflow = step.may_overflow and not all(map(is_finite, step.gradients))
+        wants_check = any(
+            gradient is not None and self.plan.replicas.is_open(source, step.applies)
+            for source, gradient in zip(shared.sources, shared.gradients)
+        )
+        vote = self._vote(shared, has_overflow, wants_check).wait()
         if self._adds_up:
             _refuse_doubtful(vote, shared)
         if vote.wants_check:
@@ -255,22 +261,21 @@ class Reducer:
             source.pending.append(Reduced(is_local, checksum_of(result) if is_hashed else None))
         return results
 
-    def _vote(self, step: _Step, has_overflow: bool) -> Vote:
-        return Vote(
-            self.options,
-            step.sources,
-            step.gradients,
-            fixed_kinds=step.kinds,
-            checksums=step.checksums,
-            early=self.plan.early.report(step.backward),
-            signature=self.plan.signature(step.sources),
-            has_overflow=has_overflow,
-            wants_check=any(
-                gradient is not None and self.plan.replicas.is_open(source, step.applies)
-                for source, gradient in zip(step.sources, step.gradients)
-            ),
-            has_loaded=self.options.spec is not None and any(s.loaded for s in step.sources),
+    def _vote(
+        self, step: Step, has_overflow: bool, wants_check: int, name: str | None = None
+    ) -> Vote:
+        plan = self.plan
+        ballot = Ballot(
+            plan.early.report(step.backward),
+            plan.signature(step.sources),
+            has_overflow,
+            wants_check,
+            self.options.spec is not None and plan.has_loaded(step.sources),
+            plan.flags,
+            plan.replicas.noted(),
         )
+        sent = step.sources, step.gradients
+        return Vote(self.options, *sent, ballot, step.kinds, step.checksums, name)
 
     def _check(
         self,
@@ -286,59 +291,73 @@ class Reducer:
         kinds = [vote.kind(index) for index in range(len(shared))]
         self.plan.replicas.check(sources, own, kinds, applies)
 
-    def _exchange(self, vote: Vote, step: _Step) -> list[Gradient]:
+    def _exchange(self, vote: Vote, step: Step) -> list[Gradient]:
         """Sends each gradient in the way that suits it, and returns the results."""
-        options, results = self.options, list(step.gradients)
-        has_exchange = options.spec is not None and vote.has_all_ranks
+        self.plan.early.end_openings(vote)
+        results, fixed = list(step.gradients), self.plan.early.fixed()
+        has_exchange = self.options.spec is not None and vote.has_all_ranks
         planned: dict[Source, int] = {}
-        dense, sparse = [], []
+        wanted, dense, sparse = [], [], []
         for index, source in enumerate(step.sources):
-            if vote.is_reduced(index):
-                continue
-            if vote.kind(index) is Sparse:
+            kind = type(None) if vote.is_reduced(index) else vote.kind(index)
+            if kind is Sparse and self._gathers(vote):
                 sparse.append(index)
-            elif vote.kind(index) is np.ndarray:
-                is_suited = source.is_variable and 0 not in source.shape and source not in planned
-                if has_exchange and is_suited:
-                    planned[source] = index
-                else:
-                    dense.append(index)
-        for source, result in self._through_plan(vote, step, planned).items():
-            results[planned[source]] = times(result, options.predivide)
+                continue
+            is_suited = has_exchange and source.takes_exchange and source not in planned
+            is_suited = is_suited if fixed is None else source in fixed
+            if is_suited and (kind is not type(None) or index in vote.expected):
+                wanted.append(source)
+            if kind is not type(None) and is_suited:
+                planned[source] = index
+            elif kind is not type(None):
+                dense.append(index)
+        for source, reduced in self._through_plan(vote, step, planned, wanted).items():
+            results[planned[source]] = times(reduced, self.options.predivide)
+        for index, result in zip(dense + sparse, self._by_calls(vote, step, dense, sparse)):
+            results[index] = result
+        self.plan.other_counts.update(steps=int(bool(planned or dense or sparse)))
+        return results
+
+    def _gathers(self, vote: Vote) -> bool:
+        """Returns whether sparse gradients travel as they are."""
+        return not self.options.sparse_as_dense
+
+    def _by_calls(
+        self, vote: Vote, step: Step, dense: list[int], sparse: list[int]
+    ) -> list[Gradient]:
+        """Reduces the gradients with these indices by Horovod's calls, and returns the results."""
+        options, results = self.options, []
         sent_before = calls.sent_bytes(options.process_set)
         allreduce = functools.partial(plain.allreduce, options=options, to_tensor=self._to_tensor)
         allgather = functools.partial(plain.allgather, options=options)
         for indices, send in (dense, allreduce), (sparse, allgather):
             if indices:
-                pairs = [(step.sources[index], results[index]) for index in indices]
-                for index, gradient in zip(indices, send(pairs)):
-                    results[index] = gradient
+                results += send([(step.sources[i], step.gradients[i]) for i in indices])
         sent = calls.sent_bytes(options.process_set) - sent_before
-        steps = int(bool(planned or dense or sparse))
-        self.plan.other_counts.update(steps=steps, sent_bytes=sent, dense_bytes=sent)
+        self.plan.other_counts.update(sent_bytes=sent, dense_bytes=sent)
         return results
 
     def _through_plan(
-        self, vote: Vote, step: _Step, planned: dict[Source, int]
+        self, vote: Vote, step: Step, planned: dict[Source, int], wanted: list[Source]
     ) -> dict[Source, Dense]:
-        """Brings the plan up to date, and reduces the variables with these indices in it."""
-        plan, resumes = self.plan, vote.has_loaded and vote.has_all_ranks
-        plan.early.end_openings(vote)
+        """Gives the plan a place for `wanted`, and reduces the variables with these indices."""
+        plan = self.plan
+        is_current = vote.has_same_plan and not (vote.has_loaded and vote.has_all_ranks)
+        fits = is_current and all(map(plan.holds, wanted)) and vote.early <= {*planned.values()}
+        is_fixed = plan.early.fixed() is not None
         if not vote.has_same_plan:  # as when one rank has loaded its model again
-            plan.close("the ranks' variables changed")
-        fits = not resumes and all(map(plan.holds, planned)) and vote.early <= {*planned.values()}
+            plan.set_aside()
         with plan.closed_on_failure():
             results = plan.early.settle(step.backward, vote, fits)
-        if resumes:
-            plan.resume(step.sources)
-        plan.include(list(planned))
+        if not is_fixed:
+            plan.begin(vote, step.sources, wanted)
         with plan.closed_on_failure():
             for source, index in planned.items():
                 if source not in results:
                     results[source] = self._staged(source, step.gradients[index], step.stage)
                     plan.submit(source, results[source], step.scale)
             if results:
-                plan.end_step(results, vote.has_overflow)
+                plan.end_step(vote.has_overflow)
         return results
 
     def _staged(self, source: Source, gradient: Gradient, stage: Stage) -> Dense:

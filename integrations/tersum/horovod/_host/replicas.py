@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,6 +13,7 @@ from tersum._exchange.replicas import compare, table_of
 from .._basics import Max
 from . import calls
 from .sources import Source
+from .vote import digest as digest_of_text
 
 _REMEDY = "hvd.callbacks.BroadcastGlobalVariablesCallback(0) or hvd.broadcast_variables()"
 
@@ -35,14 +36,15 @@ class Replicas:
     second step to begin when it gets the same list of variables again, and they have changed.
     """
 
-    def __init__(self, process_set: Any) -> None:
-        self._process_set = process_set
+    def __init__(self, process_set: Any, remedy: str = _REMEDY) -> None:
+        self._process_set, self._remedy = process_set, remedy
         # For tapes, and for the calls that apply.
         self._agreed: list[weakref.WeakSet[Source]] = [weakref.WeakSet(), weakref.WeakSet()]
         # A variable's first digest in each list that it has been in, or under None when applied.
         self._first: weakref.WeakKeyDictionary[Source, dict[int | None, int]] = (
             weakref.WeakKeyDictionary()
         )
+        self._noted: dict[Source, int] = {}
 
     def is_open(self, source: Source, applies: bool) -> bool:
         """Returns whether a variable's replicas are yet to be compared."""
@@ -75,12 +77,35 @@ class Replicas:
         own = [None if is_final and s not in before else now.get(s) for s in sources]
         table = np.array(table_of(own, is_final), np.int64)
         (maxima,) = calls.allreduce([table], Max, self._process_set, name)
-        agree = compare([source.name for source in sources], maxima.tolist(), _REMEDY)
+        agree = compare([source.name for source in sources], maxima.tolist(), self._remedy)
         for source, digest, kind, is_so in zip(sources, own, kinds, agree):
             # A GPU adds the rows of a sparse gradient in any order, which changes last bits.
             is_enough = source in before or not applies or kind is not np.ndarray
             if is_so and is_enough and digest is not None:
                 self._agreed[applies].add(source)
+
+    def note_update(self, sources: Iterable[Source], digest_of: Callable[[Source], int]) -> None:
+        """Notes the variables that an update has changed for the first time, with their digests.
+
+        If a vote shows these to be equal, their second update needs no check(), which blocks.
+        """
+        for source in sources:
+            if self.is_open(source, True) and None not in self._first.get(source, ()):
+                self._first.setdefault(source, {})[None] = self._noted[source] = digest_of(source)
+
+    def is_due(self, source: Source) -> bool:
+        """Returns whether the next update of a variable must compare it, whatever noted() shows."""
+        is_open = self.is_open(source, True) and source not in self._noted
+        return is_open and None in self._first.get(source, ())
+
+    def noted(self) -> int:
+        """Returns a hash of what note_update() has noted since the last take_noted()."""
+        return digest_of_text(repr(sorted((s.name, one) for s, one in self._noted.items())))
+
+    def take_noted(self, are_equal: bool) -> None:
+        """Takes the result of the vote on noted()."""
+        self._agreed[True].update(self._noted if are_equal else ())
+        self._noted.clear()
 
     def _first_digests(self, now: Mapping[Source, int], use: int | None) -> dict[Source, int]:
         """Returns the first digests of the variables that have had this use, and notes the rest."""

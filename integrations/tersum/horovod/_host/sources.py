@@ -7,12 +7,14 @@ import collections
 import re
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from tersum._arrays import Array as Memory
+from tersum._exchange.kept import Planned
+from tersum._exchange.layouts import planned_shape
 
 from .calls import Array, type_code
 
@@ -34,6 +36,7 @@ class Resident(abc.ABC):
     """
 
     shape: tuple[int, ...]
+    kind: type = np.ndarray  # for kind_of()
 
     @abc.abstractmethod
     def memory(self) -> tuple[Memory, int | None]:
@@ -73,20 +76,41 @@ class Source:
     It holds no reference to the variable, and the variable has only one Source.
     """
 
-    def __init__(self, value: Any, is_variable: bool) -> None:
+    def __init__(self, name: str, shape: Sequence[int], type_name: str, is_variable: bool) -> None:
+        self.name, self.shape, self.type_name = name, tuple(shape), type_name
         self.is_variable = is_variable
-        self.shape = tuple(value.shape) if value.shape != None else ()  # noqa: E711 (TensorShape)
-        self.dtype = np.dtype(getattr(value.dtype, "as_numpy_dtype", value.dtype))
-        name = (getattr(value, "path", None) or value.name) if is_variable else "a tensor"
-        self.name = re.sub(r":\d+$", "", name).replace("/", ".")
+        self.takes_exchange = is_variable and 0 not in self.shape  # if the options have one
+        self.device: Any = None  # Only variables of one device share an exchange.
+        self.position = 0  # in the forward pass. Of equal ones, the first to be planned is first.
+        self.is_expected = False  # whether the exchange needs a place for it even without gradient
         self.on_device = False  # whether an exchange gets its gradient in a GPU's memory
         # A mark for each gradient that has been reduced and not applied, from the oldest.
         self.pending: collections.deque[Reduced] = collections.deque(maxlen=_MOST_PENDING)
-        self.plan: Callable[[], Any] = lambda: None  # returns the Plan that has last reduced it
+        self.plan: Callable[[], Any] = lambda: (
+            None
+        )  # returns the plan.Part that has last reduced it
         self.loaded: Any = None  # the checkpoints.Saved from which its next step goes on
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
         self.broadcast_among: set[int] | None = set()  # the ranks of its last one; None for all
         self.reductions = 0  # how often a Reducer has been given its gradient
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The dtype of its gradients in NumPy."""
+        return np.dtype(self.type_name)
+
+    def planned(self, name: str) -> Planned:
+        """Describes its gradient for an exchange."""
+        kind = planned_shape(self.shape), type_code(self.type_name)
+        return Planned(name, *kind, self.position, self.on_device)
+
+
+def described(value: Any, is_variable: bool) -> Source:
+    """Returns a new Source for a variable or a tensor of Keras or TensorFlow."""
+    shape = value.shape if value.shape != None else ()  # noqa: E711 (TensorShape)
+    dtype = np.dtype(getattr(value.dtype, "as_numpy_dtype", value.dtype))
+    name = (getattr(value, "path", None) or value.name) if is_variable else "a tensor"
+    return Source(re.sub(r":\d+$", "", name).replace("/", "."), shape, dtype.name, is_variable)
 
 
 _sources: dict[int, Source] = {}
@@ -107,21 +131,21 @@ def source_of(variable: Any) -> Source:
     """Returns the Source of a variable of Keras or TensorFlow."""
     owner = _owner_of(variable)
     if id(owner) not in _sources:
-        _sources[id(owner)] = Source(variable, is_variable=True)
+        _sources[id(owner)] = described(variable, is_variable=True)
         weakref.finalize(owner, _sources.pop, id(owner)).atexit = False  # type: ignore[misc, unused-ignore]
     return _sources[id(owner)]
 
 
 def kind_of(gradient: Gradient) -> type:
     """Returns np.ndarray for any dense gradient, Sparse, or the type of None."""
-    return np.ndarray if isinstance(gradient, Resident) else type(gradient)
+    return gradient.kind if isinstance(gradient, Resident) else type(gradient)
 
 
 def memory_of(dense: Dense) -> tuple[Memory, int | None]:
     """Returns the elements of a contiguous gradient, and the stream on which they are computed."""
     if isinstance(dense, Resident):
         return dense.memory()
-    code = type_code(dense.dtype)
+    code = type_code(dense.dtype.name)
     return Memory(dense.ctypes.data, dense.size, code, False, dense, dense.shape), None
 
 

@@ -67,7 +67,7 @@ def _add(call: Call, tensors: list[Any], name: str, suffix: str, origin: Any) ->
     """Runs the operation, or adds it to the graph."""
     is_graph = not tf.executing_eagerly()
     try:
-        dtypes = [type_code(np.dtype(tensor.dtype.as_numpy_dtype)) for tensor in tensors]
+        dtypes = [type_code(np.dtype(tensor.dtype.as_numpy_dtype).name) for tensor in tensors]
     except ValueError as error:
         raise tf.errors.InvalidArgumentError(None, None, str(error)) from error
     with tf.device("/CPU:0"):

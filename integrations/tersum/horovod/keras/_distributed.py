@@ -16,6 +16,7 @@ from typing import Any
 
 from .._bridges import without_autograph
 from .._host.options import Options
+from .._host.plan import Plan
 from .._host.reducer import Reducer
 from .._host.sources import source_of
 from ._backend import bridge_of, package_of
@@ -45,7 +46,7 @@ def new_reducer(optimizer: Any, options: Options) -> Reducer:
     """Returns a Reducer for the backend of an optimizer."""
     if hooks := sys.modules.get("tersum.horovod._bridges.torch_hooks"):
         hooks.forget_guesses()
-    return Reducer(options, bridge_of(package_of(optimizer)).to_tensor, is_tape=False)
+    return Reducer(options, bridge_of(package_of(optimizer)).to_tensor, Plan(options))
 
 
 def has_muon(optimizer: Any) -> bool:

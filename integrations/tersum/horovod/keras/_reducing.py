@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from .._bridges import without_autograph
+from .._host.plan import plan_of_tapes
 from .._host.reducer import Reducer
 from .._host.sources import known_source
 
@@ -115,7 +116,7 @@ class Reducing:
         if current is None:
             if reducer.options.passes > 1:
                 options = dataclasses.replace(reducer.options, passes=1)
-                reducer = Reducer(options, bridge.to_tensor, is_tape=True)
+                reducer = Reducer(options, bridge.to_tensor, plan_of_tapes(options))
             current = _Pass(reducer, results)
         sources = current.variables if vars is None else list(vars)
         places = [index for index, source in enumerate(sources) if source is not None]

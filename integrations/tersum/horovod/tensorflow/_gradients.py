@@ -10,6 +10,7 @@ from .._bridges import tensorflow as bridge
 from .._bridges.tensorflow import tf
 from .._compression import Compression
 from .._host.options import Options, check_groups
+from .._host.plan import plan_of_tapes
 from .._host.reducer import Reducer
 from .._host.sources import source_of
 from ..common.process_sets import global_process_set
@@ -29,7 +30,7 @@ class _DistributedGradientTape(WithReducer, tf.GradientTape):
 
     def __init__(self, tape: Any, options: Options) -> None:
         self._local_tape = getattr(tape, "_local_tape", tape)
-        self._reduce_with(Reducer(options, bridge.to_tensor, is_tape=True))
+        self._reduce_with(Reducer(options, bridge.to_tensor, plan_of_tapes(options)))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_local_tape"), name)

@@ -10,6 +10,7 @@ from .._bridges import tensorflow as bridge
 from .._bridges import without_autograph
 from .._bridges.tensorflow import tf
 from .._host.options import Options
+from .._host.plan import Plan
 from .._host.reducer import Reducer
 from .._host.sources import Source, source_of
 from .._objects import broadcast_object
@@ -59,7 +60,7 @@ class DistributedOptimizer(WithReducer, tf.compat.v1.train.Optimizer):
         super().__init__(use_locking, name or f"Distributed{type(optimizer).__name__}")
         self._optimizer = optimizer
         self._track_trackable(optimizer, "optimizer")
-        self._reduce_with(Reducer(options, bridge.to_tensor, is_tape=False))
+        self._reduce_with(Reducer(options, bridge.to_tensor, Plan(options)))
         # For each variable that compute_gradients() has seen, whether that pass ends a step.
         self._is_due: dict[Source, Any] = {}
 

@@ -10,7 +10,7 @@ import tersum
 from tersum._library import DTYPES
 
 from .. import _job, _timeline
-from .._basics import guarded, wait, while_waiting
+from .._basics import guarded
 from ..common.exceptions import HorovodInternalError
 from ..._devices import (check_device, current_stream, handle_of, is_capturing, keep_for_current_stream, on_device,
                          release_cached_memory)
@@ -31,7 +31,6 @@ class Call:
 def forget_handles():
     """Those of an earlier job."""
     _handles.clear()
-    while_waiting.clear()
 
 
 def add_handle(call):
@@ -54,7 +53,7 @@ def synchronize(handle):
     if call is None:
         return None
     try:
-        wait(call.work)
+        call.work.wait()
         return call.finish()
     except tersum.Error as error:
         raise HorovodInternalError(str(error)) from error

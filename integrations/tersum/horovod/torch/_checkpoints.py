@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from tersum._tensors import array_of
+
 RESIDUALS = "tersum_residuals"  # a key of the first parameter group in a state_dict()
 SNAPSHOT = "tersum_snapshot"  # with this key in its memo, copy.deepcopy() asks no other rank
 
@@ -23,11 +25,15 @@ class Residuals(NamedTuple):
     momentum: float
     exchanges: list[torch.Tensor]  # this rank's state of each exchange
     velocities: dict[str, torch.Tensor]
+    # Releases until 2.0.0 took residuals out while a parameter was unused. They go to its next
+    # gradient.
     held: dict[str, torch.Tensor]
     fetched: Sequence[list[torch.Tensor]] = ()  # what the other ranks have of each exchange
     failure: str = ""  # why not even this rank's state was saved
     is_snapshot: bool = False  # It has not left its process, and no other rank may load it.
     scale: float = 0.0  # the loss scale that the state has, or 0 if that is unknown
+    names: Sequence[str] = ()  # of the planned parameters, also of those that are frozen now
+    is_stateless: bool = False  # in a snapshot: the model has gone on without state
 
     def states_of(self, exchange: int) -> list[torch.Tensor]:
         """Returns all states that it has of the exchange with this index."""
@@ -36,6 +42,11 @@ class Residuals(NamedTuple):
 
 
 NOTHING = Residuals(0, 0, 0.0, [], {}, {})
+
+
+def as_bytes(state: torch.Tensor) -> Any:
+    """Returns a saved state, which torch.load() may have put anywhere, as the library takes it."""
+    return array_of(state.to("cpu", torch.uint8).contiguous())
 
 
 class LazyResiduals:

@@ -20,11 +20,10 @@ class LossScale:
     """
 
     def __init__(self) -> None:
-        self._scale = 1.0
-        self._offered: float | None = None
+        self._scaler, self._scale = None, 1.0
+        self._offered: tuple[Any, float] | None = None
         self._undo: _patches.Undo | None = None
         _all.add(self)
-        self.listen(True)
 
     def listen(self, is_needed: bool) -> None:
         """Starts or stops. Only state needs the scale, and reading it waits for the GPU."""
@@ -37,13 +36,15 @@ class LossScale:
     def _note(self, scaler: Any, outputs: Any) -> None:
         if not scaler.is_enabled():
             return
-        self._offered = scale = float(scaler.get_scale())  # In a hook this would wait for the GPU.
+        self._offered = offer = scaler, float(scaler.get_scale())  # No hook may wait for the GPU.
         if isinstance(outputs, torch.Tensor) and outputs.requires_grad:
-            outputs.register_hook(lambda _: setattr(self, "_offered", scale))
+            outputs.register_hook(lambda _: setattr(self, "_offered", offer))
 
-    def of_new_step(self) -> float:
-        """Returns the scale of the gradients that arrive now."""
-        self._scale = self._offered or self._scale
+    def of_new_step(self, has_pass: bool) -> float:
+        """Returns the scale of the gradients that arrive now, or that the other ranks have."""
+        self._scaler, self._scale = self._offered or (self._scaler, self._scale)
+        if self._scaler is not None and not has_pass:
+            self._scale = float(self._scaler.get_scale())
         return self._scale
 
     @staticmethod

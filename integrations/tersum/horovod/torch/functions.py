@@ -6,11 +6,10 @@ from tersum._tensors import as_real, store
 
 from .. import _objects
 from ._checkpoints import RESIDUALS, residuals_of
-from ._cleared import broadcasting
+from ._reducer import broadcasting
 from .mpi_ops import broadcast_async_, global_process_set, rank, synchronize
 
 
-@broadcasting()
 def broadcast_parameters(params, root_rank):
     """Gives all ranks the tensors of rank `root_rank`. params: a dictionary, as model.state_dict() returns it, or a list of
     tensors or of pairs (name, tensor)."""
@@ -20,15 +19,14 @@ def broadcast_parameters(params, root_rank):
         named = [entry if isinstance(entry, tuple) else (None, entry) for entry in params]
     else:
         raise ValueError(f"broadcast_parameters() takes a dictionary or a list, not a {type(params).__name__}")
-    handles = []
-    for name, tensor in named:
-        if tensor is None or not torch.is_tensor(tensor):
-            continue
-        whole = as_real(tensor.data).contiguous()
-        handles.append((tensor, whole, broadcast_async_(whole, root_rank, name)))
-    for tensor, whole, handle in handles:
-        synchronize(handle)
-        store(tensor.data, whole)
+    handles, named = [], [(name, tensor) for name, tensor in named if torch.is_tensor(tensor)]
+    with broadcasting(tensor for _, tensor in named):
+        for name, tensor in named:
+            whole = as_real(tensor.data).contiguous()
+            handles.append((tensor, whole, broadcast_async_(whole, root_rank, name)))
+        for tensor, whole, handle in handles:
+            synchronize(handle)
+            store(tensor.data, whole)
 
 
 def _empty_state(parameter, shape, dtype, on_cpu):
@@ -45,14 +43,14 @@ def _checkpoint_steps(optimizer):
     if RESIDUALS in optimizer.param_groups[0]:
         loaded = residuals_of(optimizer.param_groups[0][RESIDUALS], rank())
     elif hasattr(optimizer, "_reducer"):
-        loaded = optimizer._reducer.exchanges.loaded
+        loaded = optimizer._reducer.plan.loaded
     return None if loaded is None or loaded.is_snapshot else loaded.steps
 
 
 def _forget_checkpoint(optimizer):
     optimizer.param_groups[0].pop(RESIDUALS, None)
     if hasattr(optimizer, "_reducer"):
-        optimizer._reducer.exchanges.loaded = None
+        optimizer._reducer.plan.loaded = None
 
 
 def broadcast_optimizer_state(optimizer, root_rank, model=None):

@@ -5,18 +5,22 @@ import contextlib
 import warnings
 import weakref
 
+import numpy as np
 import torch
 
 from tersum import _patches, _torch_private
-from tersum._tensors import as_real, store
+from tersum._tensors import as_real, digest_of_replica, store
 from tersum._unused import is_lossy, warn_of_auto, watch
 
 from .. import _job
 from .._compression import is_overruled
+from .._host.replicas import Replicas
+from .._host.sources import Source
 from ..common.exceptions import HorovodInternalError
 from ._checkpoints import RESIDUALS, LazyResiduals
+from ._gradients import Options
+from ._plan import REMEDY
 from ._reducer import Reducer
-from ._replicas import Replicas
 from .compression import Compression, Spec
 from .mpi_ops import Adasum, Average, Sum, allreduce, allreduce_async_, global_process_set, size, synchronize
 
@@ -60,7 +64,8 @@ class _DistributedOptimizer(_Distributed):
         self._prepare(named_parameters, backward_passes_per_step)
         self.process_set = process_set
         self._told_to_synchronize = self._skips = False
-        self._reducer = Reducer(self, self._parameter_names, compression, op, predivide, sparse_as_dense, process_set)
+        options = Options(compression, sparse_as_dense, op, 1.0, process_set, False)
+        self._reducer = Reducer(self, self._parameter_names, options, predivide)
         self._reducer.group_of.update(self._form_groups(groups))
 
     def add_param_group(self, param_group):
@@ -119,12 +124,12 @@ class _DistributedOptimizer(_Distributed):
             reducer.complete()
         if closure is None:
             reducer.raise_failure()
+            reducer.compare_replicas()
         reducer.stand_ins.remove_all()
         self._told_to_synchronize = False
         loss = self.local_step(closure and (lambda: self._evaluate(closure)), *arguments, **options)
-        reducer.replicas.note_step()
-        reducer.exchanges.note_step()
-        reducer.begin_anew()
+        reducer.compare_replicas()  # a closure may have had shifted weights
+        reducer.note_update()
         return loss
 
     def _evaluate(self, closure):
@@ -132,10 +137,9 @@ class _DistributedOptimizer(_Distributed):
         reducer = self._reducer
         loss = closure()
         reducer.complete()
-        reducer.exchanges.note_step()
         reducer.stand_ins.remove_all()
         if isinstance(self, torch.optim.LBFGS) and reducer.hooks:  # it decides by the loss how often it calls
-            return allreduce(torch.as_tensor(loss).detach(), name="lbfgs.loss", op=reducer.op, process_set=self.process_set)
+            return allreduce(torch.as_tensor(loss).detach(), name="lbfgs.loss", op=reducer.options.op, process_set=self.process_set)
         return loss
 
     def zero_grad(self, set_to_none=True):
@@ -150,11 +154,11 @@ class _DistributedOptimizer(_Distributed):
     def state_dict(self):
         """With Compression.spec() it gets the residuals when it is pickled or copied. Any rank may do that alone."""
         state = super().state_dict()
-        if isinstance(self._reducer.compression, Spec):
+        if self._reducer.plan.is_spec:
             if self._reducer.step is None:
                 self._reducer.take_loaded()
             # Each rank has a key of its own, for torch.distributed.checkpoint.
-            state["param_groups"][0][RESIDUALS] = {f"rank{self._reducer.rank}": LazyResiduals(self._reducer.save)}
+            state["param_groups"][0][RESIDUALS] = {f"rank{self._reducer.plan.rank}": LazyResiduals(self._reducer.plan.save)}
         return state
 
     def load_state_dict(self, state_dict):
@@ -177,7 +181,13 @@ class _AdasumOptimizer(_Distributed):
 
     def _begin(self, named_parameters, compression, backward_passes_per_step):
         self._prepare(named_parameters, backward_passes_per_step)
-        self._compression, self._replicas = compression, Replicas()
+        self._compression, self._replicas = compression, Replicas(global_process_set, REMEDY)
+        self._sources = {}
+
+    def _source_of(self, parameter):
+        if parameter not in self._sources:
+            self._sources[parameter] = Source(self._parameter_names[parameter], parameter.shape, str(parameter.dtype), True)
+        return self._sources[parameter]
 
     def synchronize(self):
         """Nothing to wait for: step() does all."""
@@ -200,14 +210,16 @@ class _AdasumOptimizer(_Distributed):
                     tensor, context = self._compression.compress(as_real(change))
                     name = self._parameter_names.setdefault(parameter, f"allreduce.noname.added.{len(self._parameter_names)}")
                     sent.append((allreduce_async_(tensor.contiguous(), name=name, op=Adasum), context))
-                is_due = torch.tensor([len(self._replicas.due)], device="cpu")
+                sources = list(map(self._source_of, parameters))
+                are_open = [self._replicas.is_open(source, True) for source in sources]
+                is_due = torch.tensor([sum(are_open)], device="cpu")
                 sent.append((allreduce_async_(is_due, name="adasum.due", op=Sum), None))
                 for change in changes:
                     handle, context = sent.popleft()
                     store(change, self._compression.decompress(synchronize(handle), context))
                 if synchronize(sent.popleft()[0]):
-                    digests = self._replicas.start(parameters, "adasum", global_process_set)
-                    self._replicas.check(digests, [self._parameter_names[parameter] for parameter in parameters])
+                    digests = [is_open and digest_of_replica(one) for one, is_open in zip(parameters, are_open)]
+                    self._replicas.check(sources, digests, [np.ndarray] * len(sources), True, "adasum.replicas")
             except HorovodInternalError:
                 for handle, _ in sent:  # or the next step would find their names taken
                     with contextlib.suppress(HorovodInternalError):
@@ -215,8 +227,6 @@ class _AdasumOptimizer(_Distributed):
                 raise
             for parameter, change in zip(parameters, changes):
                 parameter.add_(change)
-        self._replicas.note_averaged(parameters)
-        self._replicas.note_step()
         return loss
 
 
@@ -257,8 +267,8 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
     given optimizer. A parameter that no rank has used in a step gets no gradient in it.
 
     If all ranks clear reduced gradients without step(), as in a GAN, error feedback undoes that reduction, so none of
-    it reaches the weights. If the program also updates the weights by hand, Tersum cannot tell whether it has used
-    those gradients, and the third such case raises RuntimeError.
+    it reaches the weights. In any other loop that does not apply each reduction once by step(), the model goes on
+    without error feedback, in 8 bits, and says so.
 
     Its statistics() returns this rank's totals of `steps`, `sent_bytes`, `dense_bytes` and `host_copy_bytes`.
     `dense_bytes` is what an all-reduce in fp32 would have sent. `host_copy_bytes` is the size of the GPU gradients
