@@ -234,7 +234,7 @@ TERSUM_API int tersum_exchange_set_residuals(tersum_exchange_t* exchange,
 TERSUM_API int tersum_exchange_commit_without(tersum_exchange_t* exchange, const size_t* gradients,
                                               size_t count);
 
-/** As tersum_exchange_save() before the current step. It waits for that step, and leaves it open. */
+/** As tersum_exchange_save() before the current step. It neither waits for it nor ends it. */
 TERSUM_API int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buffer,
                                               size_t capacity, size_t* bytes);
 

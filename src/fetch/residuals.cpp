@@ -21,17 +21,16 @@ bool fits_memory(std::size_t bytes) {
   return bytes <= kSurelyFree || bytes <= free_memory() / 5 * 4;
 }
 
-/// Blocks until this rank has ended the steps before `moment`.
+}  // namespace
+
 Bytes saved_at(ExchangeState& exchange, const Moment& moment,
                const std::function<bool()>& is_wanted) {
   if (!fits_memory(exchange.saved_bytes()))
-    throw Error(Code::OutOfMemory, "its host lacks the memory for a copy of its residuals");
+    throw Error(Code::OutOfMemory, "the host lacks the memory for a copy of the residuals");
   for (; is_wanted(); std::this_thread::sleep_for(kPoll))
     if (auto saved = exchange.save_at(moment)) return std::move(*saved);
   throw Error(Code::Aborted, "it has not ended that step");
 }
-
-}  // namespace
 
 /// The exchange, or its last states. Any thread.
 class Residuals::Source {

@@ -13,6 +13,10 @@ namespace tersum::fetch {
 
 using States = SavedStates;
 
+/// Blocks until this rank has ended the steps before `moment`, and returns its state after those.
+Bytes saved_at(ExchangeState& exchange, const ExchangeState::Moment& moment,
+               const std::function<bool()>& is_wanted);
+
 /// Lets rank 0 fetch the compressors' states of one exchange. That needs nothing of the other
 /// ranks' programs, and no call in a step.
 class Residuals {

@@ -196,10 +196,8 @@ KeptExchange::Bytes KeptExchange::save() const {
 
 KeptExchange::Bytes KeptExchange::save_committed() const {
   const auto state = usable();
-  state->wait_all();
-  std::optional<Bytes> saved = state->save_at(state->moment());
-  if (!saved) throw Error(Code::InvalidState, "save_committed: another thread is making steps");
-  return std::move(*saved);
+  runtime::Engine::require_may_block("save_committed");
+  return tersum::fetch::saved_at(*state, state->moment(), [] { return true; });
 }
 
 void KeptExchange::replace_state(Views saved, ExchangeState::Source source, bool is_read) {

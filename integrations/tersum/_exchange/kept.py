@@ -380,7 +380,7 @@ class KeptExchange:
         return self._saved_by("exchange_save")
 
     def save_committed(self) -> bytearray:
-        """Waits for the current step, leaves it open, and returns the state from before it."""
+        """Returns the state from before the current step, which it neither waits for nor ends."""
         return self._saved_by("exchange_save_committed")
 
     def with_velocity(self) -> dict[str, Planned]:

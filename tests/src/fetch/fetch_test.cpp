@@ -170,6 +170,26 @@ TEST(Fetch, TheOtherRanksMayBeAnywhere) {
   Fetcher::close_all(kForGood);
 }
 
+TEST(Fetch, TheCommittedStateWaitsForNoOtherRank) {
+  World world = make_world(2);
+  std::latch has_saved(1);
+  each_rank(2, [&](int rank) {
+    GradientExchange exchange(world[static_cast<std::size_t>(rank)], kFetched,
+                              compressing("topk:ratio=0.1+ef"));
+    run_steps(exchange, rank, 2);
+    const Bytes before = exchange.save();
+    Tensors tensors = gradients_of(kFetched, rank, 2);
+    if (rank == 1) has_saved.wait();
+    for (std::size_t g = 0; g < tensors.size(); ++g) {
+      exchange.submit(g, static_cast<void*>(tensors[g].data()));
+      EXPECT_EQ(exchange.save_committed(), before);
+    }
+    if (rank == 0) has_saved.count_down();
+    exchange.commit();
+    EXPECT_NE(exchange.save(), before);
+  });
+}
+
 TEST(Fetch, AFailedFetchKeepsRankZerosState) {
   World world = make_world(2);
   each_rank(2, [&](int rank) {
