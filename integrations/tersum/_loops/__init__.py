@@ -158,7 +158,7 @@ class LoopWatch:
         if self._delivery is not None and not is_skipped:
             self._delivery.after_update(held)
         elif self.has_state:
-            self._evidence.after_update(held)
+            self._evidence.after_update(optimizer, held)
 
     # ---- checkpoints ----
 

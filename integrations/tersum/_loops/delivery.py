@@ -46,7 +46,7 @@ class Delivery:
 
     def begin_pass(self) -> None:
         """Notes a backward pass whose gradients are exchanged."""
-        self._due, self._added = set(self._owed), set()
+        self._due, self._added = {one for one in self._owed if one.requires_grad}, set()
         self._passes += 1
 
     def before_backward(self) -> None:

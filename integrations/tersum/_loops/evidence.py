@@ -44,6 +44,13 @@ def is_empty(gradient: Tensor | None) -> bool:
     return gradient is None or not gradient.any()
 
 
+def _has_own_step(optimizer: Any) -> bool:
+    """Returns whether an optimizer's step() has code that is neither PyTorch's nor Tersum's."""
+    steps = (vars(kind)["step"] for kind in type(optimizer).__mro__ if "step" in vars(kind))
+    modules = (getattr(step, "__module__", None) or "" for step in steps)
+    return not all(module.startswith(("torch.", "tersum.")) for module in modules)
+
+
 class Evidence:
     """Collects the signs that the open parts of a model were used, kept or cleared.
 
@@ -142,13 +149,15 @@ class Evidence:
         self._updater.update(dict.fromkeys(new, own))
         self._updating |= updating
 
-    def after_update(self, held: list[Tensor]) -> None:
+    def after_update(self, optimizer: Any, held: list[Tensor]) -> None:
         """Notes that an optimizer has updated these parameters, as far as they had a gradient."""
         updated = self._with_gradient(held) | self._updating.intersection(held)
         self.established.update(self._part_of[one] for one in held)
         self._stepped.update(self._part_of[one] for one in updated)
         self._updated |= updated
-        self.remember_gradients()  # An optimizer may work in place.
+        if self.minds_writes and _has_own_step(optimizer):  # PyTorch's may work in place.
+            self.check_writes()
+        self.remember_gradients()
 
     def has_stepped(self) -> bool:
         """Returns whether an optimizer's step has at least begun for all open parts."""

@@ -188,6 +188,17 @@ WRITES = {
 }
 
 
+class Summing(torch.optim.Optimizer):
+    """It adds something to the gradients inside its step."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), {})
+
+    def step(self):
+        for one in self.param_groups[0]["params"]:
+            one.data.sub_(one.grad.add_(1))
+
+
 def writing(rank):
     cases = [("ddp", name) for name in WRITES] + [("fsdp2", "replaced"), ("fsdp1", "in place")]
     for kind, name in cases:
@@ -199,6 +210,11 @@ def writing(rank):
             WRITES[name](run.parameters[0], kept)
             run.play("szbs")
             assert run.reducer.has_state != is_cleared, (kind, name)
+
+    for make in Summing, lambda one: sgd(one, momentum=0.9, nesterov=True, foreach=True):
+        run = Run(rank, make=make)
+        run.play("bzbszb")
+        assert run.reducer.has_state == (make is not Summing)
 
     run = Run(rank)  # Only one rank writes, and to one element.
     run.play("bzb")
