@@ -146,7 +146,8 @@ class Evidence:
             if not self._parts.is_in_flight() and self.have_changed(unused):
                 self.doubts.add(Reason.TAKEN_BACK)
                 self.outer = own
-        self._updater.update(dict.fromkeys(new, own))
+        if self._parts.is_in_flight() or self._parts.open():  # Else its gradients are local ones.
+            self._updater.update(dict.fromkeys(new, own))
         self._updating |= updating
 
     def after_update(self, optimizer: Any, held: list[Tensor]) -> None:
