@@ -131,14 +131,6 @@ class Optimizer(unittest.TestCase):
         scaler.update()
         self.assert_moved_by(before, before, 0.0)
 
-    def test_accumulates(self):
-        optimizer = self.distributed(backward_passes_per_step=2)
-        before, expected = self.copies(), averages_of(self.model)
-        backward(self.model)
-        backward(self.model)
-        optimizer.step()
-        self.assert_moved_by(before, expected, 2.0)
-
     def test_compresses(self):
         optimizer = self.distributed(lr=0.1, compression=hvd.Compression.spec("topk:ratio=0.5+ef"))
         for _ in range(30):

@@ -11,6 +11,7 @@ import pytest
 import tersum.jax as tj
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from rank_processes import run_ranks
+from tersum.jax import _exchange
 
 MESSAGE = r"b\.0 differs between the ranks.*tersum\.jax\.broadcast.*TERSUM_CHECK_REPLICAS=0"
 GRADIENTS = {"a": np.ones(4096, np.float32), "b": [np.ones(2, np.float32)], "own": None}
@@ -154,3 +155,23 @@ def checks(me):
 
 def test_different_replicas_and_missing_residuals_are_errors_unless_waived():
     run_ranks(checks, backend=None)  # One job has all checks, since JAX starts slowly.
+
+
+def deliver_residuals_of_ranks(me):
+    """A job that summed inside no host has saved them, and only rank 3 loads."""
+    spec, options = "topk:ratio=0.25+ef", functools.partial(_exchange.Options, by_host=False)
+    old, new = tj.average_gradients(spec), tj.average_gradients(spec)
+    tj.broadcast(0)
+    with mock.patch.object(_exchange, "Options", options):
+        total, state = jax.block_until_ready(old.update(noise(me.rank, 0), old.init(None)))
+    saved = tj.state_dict(old, state, all_ranks=True)
+    assert (np.asarray(total) == 0).any()
+    tj.load_state_dict(new, saved if me.rank == 3 else None)
+    for _ in range(12):
+        result, state = new.update(0 * noise(0, 0), state)
+        total = total + result
+    np.testing.assert_allclose(total, sum(noise(rank, 0) for rank in range(4)) / 4, atol=1e-5)
+
+
+def test_residuals_that_were_stored_by_rank_arrive_whole_through_the_hosts():
+    run_ranks(deliver_residuals_of_ranks, hosts="aabb", backend=None)

@@ -4,6 +4,7 @@ scripts/test_tensorflow.sh runs this, with TensorFlow's Python. KERAS_PYTHON nam
 has Keras, JAX and PyTorch, but no TensorFlow. A job imports its framework once for all its cases.
 """
 
+import json
 import os
 import re
 import shutil
@@ -12,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from loops import loop_suite
 from tersum._paths import program
 
 HERE = Path(__file__).absolute().parent
@@ -21,11 +23,11 @@ OF_TENSORFLOW = "tensorflow_cases.py", "graph_cases.py", "session_cases.py", "li
 OF_TENSORFLOW += ("overlap_cases.py",)
 
 
-def run_job(*arguments, backend="tensorflow", python=None, **variables):
-    """Runs Python on two ranks, and returns the status and the output."""
+def run_job(*arguments, backend="tensorflow", python=None, ranks=2, **variables):
+    """Runs Python on the ranks of a job, and returns the status and the output."""
     python = python or (sys.executable if backend == "tensorflow" else os.environ["KERAS_PYTHON"])
     ended = subprocess.run(
-        [program("tersum-run"), "-n", "2", "--horovod", "--", python, *arguments],
+        [program("tersum-run"), "-n", str(ranks), "--horovod", "--", python, *arguments],
         env={**os.environ, "KERAS_BACKEND": backend, "TF_CPP_MIN_LOG_LEVEL": "2", **variables},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -60,6 +62,37 @@ def test_all_cases_with_tensorflow(is_legacy):
 def test_graphs_need_only_one_inter_op_thread():
     files = "graph_cases.py", "overlap_cases.py"
     assert_cases_pass(*files, "-k", "not saved_model", TF_NUM_INTEROP_THREADS="1")
+
+
+LOOPS = HERE.parents[1] / "loops/keras_loops.py"
+FRONT_ENDS = {"tensorflow": "optimizer,tape", "jax": "optimizer", "torch": "optimizer"}
+
+
+@pytest.mark.quick
+def test_the_loops_of_the_suite_keep_their_residuals():
+    status, output = run_job(LOOPS, "loops", FRONT_ENDS["tensorflow"], loop_suite.TOPK)
+    assert status == 0, output
+
+
+@pytest.mark.parametrize("backend", FRONT_ENDS)
+def test_the_loops_of_the_suite_end_near_their_controls(backend):
+    status, output = run_job(
+        LOOPS, "loops", FRONT_ENDS[backend], *loop_suite.SPECS, backend=backend
+    )
+    assert status == 0, output
+
+
+@pytest.mark.parametrize("backend", FRONT_ENDS)
+def test_a_host_sends_one_copy(backend):
+    def count(hosts):
+        arguments = LOOPS, "bytes", FRONT_ENDS[backend], *loop_suite.all_specs()
+        status, output = run_job(*arguments, backend=backend, ranks=len(hosts))
+        assert status == 0, output
+        return json.loads(re.search(r"bytes: (.*)", output)[1])
+
+    alone, together = map(count, loop_suite.HOSTS)
+    for case in alone:
+        loop_suite.assert_one_copy(case, alone[case], together[case])
 
 
 def python_of(release):
