@@ -418,6 +418,11 @@ SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 # The launcher and the adapters use these under sync(). Programs may hold the public functions.
 PICKLED = [Patch("torch.serialization", name, _around) for name in ("_save", "_legacy_save")]
 SAFETENSORS = [Patch("safetensors.torch", one, _around) for one in ("_flatten", "_flatten_as_ptr")]
+NUMPY = Patch("numpy.lib.format", "write_array", _around)
+COLLECTIVE_SAVE = Patch(
+    "torch.distributed.checkpoint.state_dict_saver", "_stateful_to_state_dict", _around
+)
+COPIED_PARAMETER = Patch("torch.nn.parameter", "Parameter.__deepcopy__", _around)
 
 pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.
 

@@ -40,6 +40,7 @@ NAMES = {
     "torch._C:_ImperativeEngine": "queue_callback",
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _typed_storage _version",
     "torch.serialization": "_legacy_save _save",
+    "torch.distributed.checkpoint.state_dict_saver": "_stateful_to_state_dict",
     "torch.storage:TypedStorage": "_untyped_storage",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "_engine_run_backward",

@@ -153,6 +153,11 @@ class Fetcher:
         except Error as error:
             raise Missing(str(error)) from error
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether rank 0 will ask no more, as the other ranks see it."""
+        return bool(get("fetcher_has_ended", self._handle, ctypes.c_int))
+
     def close(self) -> None:
         """On rank 0, says that it asks no more. The other ranks answer until then. Never blocks."""
         if self._is_first:
@@ -164,9 +169,7 @@ class Fetcher:
 
 def _forget_ended() -> None:
     """Lets go of the Fetchers whose read() will not be called again."""
-    _answering[:] = [
-        one for one in _answering if not get("fetcher_has_ended", one._handle, ctypes.c_int)
-    ]
+    _answering[:] = [one for one in _answering if not one.has_ended]
 
 
 def hurry(seconds: float) -> None:

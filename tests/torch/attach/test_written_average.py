@@ -1,27 +1,35 @@
-"""Under TERSUM_TORCH_SYNC, the weights that rank 0 alone writes are the ranks' average."""
+"""Under TERSUM_TORCH_SYNC, the weights that a program writes are the ranks' average."""
 
 import copy
 import io
+import multiprocessing.util
 import os
 import pickle
+import time
 
+import numpy
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from rank_processes import run_ranks
 from tersum.torch import _launcher
 from tersum.torch._attach import attachment_of
 from tersum.torch._attach.average import replicas
 from torch import nn
+from torch.distributed.checkpoint import format_utils
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 RANKS = 3
 
 
-def run(function, *arguments, method="diloco:steps=100", backend="gloo"):
+def run(function, *arguments, method="diloco:steps=100", backend="gloo", ranks=RANKS):
     options = {"backend": backend, "environment": {"TERSUM_TORCH_SYNC": method}}
     return run_ranks(
-        _rank, function, arguments, ranks=RANKS, group_timeout=30, timeout=60, **options
+        _rank, function, arguments, ranks=ranks, group_timeout=30, timeout=60, **options
     )
 
 
@@ -58,6 +66,11 @@ def through_a_file(value, **options):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
 
 
+def through_numpy(state):
+    numpy.savez(file := io.BytesIO(), **{key: one.cpu().numpy() for key, one in state.items()})
+    return dict(numpy.load(io.BytesIO(file.getvalue())))
+
+
 def values(state):
     (weight,) = state.values()
     return weight[0].tolist()
@@ -73,6 +86,9 @@ def in_all_ways(rank):
         lambda: through_a_file({k: v.half() for k, v in job.model.state_dict().items()}),
         lambda: through_a_file(job.model).state_dict(),
         lambda: pickle.loads(pickle.dumps(job.model.state_dict())),
+        lambda: pickle.loads(pickle.dumps(copy.deepcopy(job.model.state_dict()))),
+        lambda: through_numpy(job.model.state_dict()),
+        lambda: through_numpy(copy.deepcopy(job.model.state_dict())),
     ]
     for step, way in enumerate(ways * 2, 1):
         job.train(1)
@@ -111,6 +127,7 @@ def at_the_end(rank):
     model = job.model
     del job
     dist.destroy_process_group()
+    multiprocessing.util._run_finalizers(100)  # as at the exit, which the harness puts off
     return values(through_a_file(model.state_dict())) if rank == 0 else None
 
 
@@ -123,21 +140,137 @@ def on_each_rank(rank):
     job = Run(rank)
     for step in range(1, 4):
         job.train(1)
-        for _ in range(2):
-            assert values(through_a_file(job.model.state_dict())) == job.own(step)
+        for way in through_a_file, through_numpy:
+            assert values(way(job.model.state_dict())) == [step] * RANKS
+        dist.barrier()
         if rank < step < RANKS:  # as with one writer on each host
-            written = values(through_a_file(job.model.state_dict()))
-            assert written == (job.own(step) if rank else [step] * RANKS)
+            assert values(through_a_file(job.model.state_dict())) == [step] * RANKS
+        assert job.live() == job.own(step)
+    dist.barrier()
     if rank == 0:
-        old = copy.deepcopy(job.model.state_dict())
         nn.init.ones_(job.model[0].weight)  # as if it had swapped a moving average in
         assert values(through_a_file(job.model.state_dict())) == [1] * RANKS
-        assert values(through_a_file(old)) == job.own(3)
     dist.barrier()
 
 
-def test_checkpoints_of_each_rank_and_other_weights_stay_as_they_are():
+def test_all_ranks_that_write_get_the_average_and_other_weights_stay(capfd):
     run(on_each_rank)
+    assert "the saved weights" not in capfd.readouterr().err
+
+
+def by_rank_1_alone(rank):
+    job = Run(rank)
+    for step in 1, 2:  # Rank 0 goes on to its next step, and then to its exit.
+        job.train(1)
+        if rank == 1:
+            assert values(through_a_file(job.model.state_dict())) == job.own(step)
+    if rank == 0:
+        replicas_of(job)._fetcher.close()
+    dist.barrier()
+
+
+def replicas_of(job):
+    return attachment_of(job.ddp).handle.written._replicas[False]
+
+
+def test_another_rank_that_writes_alone_says_so_and_does_not_wait(capfd):
+    run(by_rank_1_alone)
+    assert capfd.readouterr().err.count("the saved weights are those of rank 1") == 2
+
+
+COPIES = [
+    lambda model: copy.deepcopy(model.state_dict()),
+    lambda model: {key: one.detach().cpu().clone() for key, one in model.state_dict().items()},
+    lambda model: {key: one.half() for key, one in model.state_dict().items()},
+    lambda model: copy.deepcopy(model).state_dict(keep_vars=True),
+]
+
+
+def with_best_weights(rank, keepers):
+    job, best = Run(rank), []
+    for step, keep in enumerate(COPIES, 1):
+        job.train(1)
+        if rank < keepers:
+            best.append(keep(job.model))
+            assert values(best[-1]) == job.own(step)  # The program may load it back.
+    job.train(2)
+    for step, state in enumerate(best, 1):
+        assert {type(one) for one in state.values()} <= {torch.Tensor, nn.Parameter}
+        assert values(through_a_file(state)) == [step] * RANKS, step
+    if best:
+        both = through_a_file({"best": best[1], "last": job.model.state_dict()})
+        assert [values(one) for one in both.values()] == [[2] * RANKS, [6] * RANKS]
+    assert job.live() == job.own(6)
+
+    best, state = best[:1], None
+    job.train(1)
+    dist.barrier()
+    assert len(replicas_of(job)._kept) == (rank > 0)  # The others' weights go with the copies.
+    if best:
+        job.model.load_state_dict(best.pop())
+        assert values(through_a_file(job.model.state_dict())) == [1] * RANKS
+    dist.barrier()
+
+
+@pytest.mark.parametrize("keepers", [1, RANKS])
+def test_a_kept_copy_is_written_as_the_average_of_its_step(keepers, capfd):
+    run(with_best_weights, keepers)
+    assert "the saved weights" not in capfd.readouterr().err
+
+
+def opened(folder):
+    format_utils.dcp_to_torch_save(folder, file := folder.with_suffix(f".{dist.get_rank()}"))
+    return torch.load(file, weights_only=False)
+
+
+def in_folders(rank, folder):
+    replicas.PATIENCE = 0.05  # A collective save waits for a late rank all the same.
+    job = Run(rank)
+    saves = dcp.save, dcp.save, lambda *given, **named: dcp.async_save(*given, **named).result()
+    for step, save in enumerate(saves, 1):
+        job.train(1)
+        time.sleep(0.3 * (rank == step - 1))
+        save({"model": job.model}, checkpoint_id=folder / str(step))
+        dist.barrier()
+        assert values(opened(folder / str(step))["model"]) == [step] * RANKS
+        assert job.live() == job.own(step)
+    dcp.save({"model": job.model} if rank else {"other": 1}, checkpoint_id=folder / "others")
+    dcp.save({"other": 1} if rank else {"model": job.model}, checkpoint_id=folder / "first")
+    dist.barrier()
+    assert values(opened(folder / "first")["model"]) == [3] * RANKS
+
+
+def test_distributed_checkpoints_get_the_average(tmp_path):
+    run(in_folders, tmp_path)
+
+
+def with_hsdp(rank, folder):
+    """Two replicas of two shards, of two rows and of one. Replica r adds 2 to column r."""
+    model = nn.Sequential(nn.Linear(2, 3, bias=False))
+    nn.init.zeros_(model[0].weight)
+    fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("copies", "shards")))
+    optimizer, rows = torch.optim.SGD(model.parameters(), lr=2), torch.tensor([1.0, 2, 3])
+    whole = StateDictOptions(full_state_dict=True, cpu_offload=True)
+    for step in range(1, 4):
+        optimizer.zero_grad()
+        (model(-torch.eye(2)[rank // 2]) @ rows).backward()
+        optimizer.step()
+        right = step * rows[:, None].expand(3, 2)
+        if step == 1:
+            dcp.save(model.state_dict(), checkpoint_id=folder / "hsdp")
+            dist.barrier()
+            assert torch.equal(opened(folder / "hsdp")["0.weight"], right)
+        elif step == 2 and (state := get_model_state_dict(model, options=whole)):
+            assert torch.equal(through_a_file(state)["0.weight"], right)
+        elif step == 3:
+            shard = through_a_file(model.state_dict())["0.weight"].to_local()
+            assert torch.equal(shard, right.chunk(2)[rank % 2])
+    assert torch.equal(model[0].weight.full_tensor(), 2 * right * torch.eye(2)[rank // 2])
+
+
+def test_hsdp_writes_the_average_as_shards_and_whole(tmp_path, capfd):
+    run(with_hsdp, tmp_path, ranks=4)
+    assert "the saved weights" not in capfd.readouterr().err
 
 
 def resumed(rank, each_saves_its_optimizer):
@@ -181,7 +314,7 @@ def with_a_failure(rank):
     job = Run(rank)
     job.train(2)
     if rank == 1:
-        attachment_of(job.ddp).handle.written.replicas._on_host = lambda: os.stat("")
+        attachment_of(job.ddp).handle.written.weights.read = lambda: os.stat("")
     dist.barrier()
     written = values(through_a_file(job.model.state_dict())) if rank == 0 else None
     dist.barrier()

@@ -120,14 +120,14 @@ class Attachment:
         rounds: Any = _sync.sync(inner, self.optimizers, self.options.sync, self.group)
         if self.is_replicated:
             rounds.local_gradients.turn_off(model)
-            if not rounds.written and self._has_different_replicas(inner):
-                rounds.written = WrittenAverage(rounds)
+        if not rounds.written and self._has_different_replicas(inner, rounds.group):
+            rounds.written = WrittenAverage(rounds)
         return rounds
 
-    def _has_different_replicas(self, module: Any) -> bool:
-        """Returns whether each rank has whole weights, which differ between two sync rounds."""
-        is_whole = not any(map(_replicas.is_spread, module.parameters()))
-        return is_whole and self.size > 1 and not self.options.sync.lower().startswith("bsp")
+    def _has_different_replicas(self, module: Any, group: Any) -> bool:
+        """Returns whether DDP or HSDP has replicas in `group` that differ between sync rounds."""
+        is_known = self.is_replicated or any(map(_replicas.is_spread, module.parameters()))
+        return is_known and group.size() > 1 and not self.options.sync.lower().startswith("bsp")
 
     def set_optimizers(self, optimizers: Sequence[Any]) -> None:
         """Replaces the optimizers, for when the model is trained again. Collective.
@@ -152,7 +152,7 @@ class Attachment:
         if not torch.is_grad_enabled():  # one rank may evaluate alone
             return
         if self.options.sync and self.handle.written:
-            self.handle.written.replicas.before_forward()
+            self.handle.written.before_forward()
         if self._deferred or self._lacks_step:
             has_votes = not self.options.sync and self.handle._rollback is not None
             if not has_votes or kind_of(self.model()).must_start_in_forward():

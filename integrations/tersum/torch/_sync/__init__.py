@@ -275,7 +275,7 @@ class Sync:
         self._members.require_same()
         self._may_have_ended = False
         if self.written:
-            self.written.replicas.before_step()
+            self.written.before_step()
         self._all_reduces.check()
         self._check_optimizer(optimizer)
         self._take_loads(optimizer)
@@ -316,7 +316,7 @@ class Sync:
         self._mark(self._touched)
         self.local_gradients.after_step()
         if self.written:
-            self.written.replicas.after_step(self._rounds.parts, self._loads.samples)
+            self.written.weights.after_step(self._rounds.parts, self._loads.samples)
 
     # ---- what users call ----
 
@@ -336,7 +336,7 @@ class Sync:
         """
         self._members.require_same()
         if self.written:
-            self.written.replicas.before_average()
+            self.written.before_average()
         self._loads.changed()  # This forgets restored weights, before averaging changes them.
         for part in self._rounds.parts:
             part.note_loaded(set())

@@ -1,88 +1,206 @@
-"""Makes the weights that rank 0 alone writes under sync() the ranks' average.
+"""Makes the weights that a program writes under sync() the ranks' average.
 
-An unchanged script saves on rank 0, because it takes all replicas to be equal. Between two sync
-rounds they are not. Only what is written changes, never the model.
+An unchanged script takes all replicas to be equal. Between two sync rounds they are not. Only what
+is written changes, never the model.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 import threading
 import traceback
+import types
 import weakref
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from .... import _patches
 from ...._exchange.fetch import Missing
 from ...._output import Log
+from ..._replicas import is_spread, local, sample
+from ..._sync.rounds import is_async
 from . import contents
-from .replicas import Replicas
+from .copies import Copies
+from .replicas import RANGE, Replicas
+from .weights import Packed, Weights, groups_of
 
-# These pickle weights to send them, or write them on all ranks together.
+# These pickle weights to send them, or write what has been averaged before.
 _NO_CHECKPOINTS = ("torch.distributed.distributed_c10d", "torch.distributed.checkpoint")
+_FAILURES = Missing, MemoryError, RuntimeError, ValueError
+_SAMPLE = 64  # elements that tell whether the program has swapped weights between two writes
+
+
+class _Kept(NamedTuple):
+    """This rank's weights of an earlier step, for as long as the program has copies of them."""
+
+    number: int
+    weights: Packed | None  # None stands for the present ones.
+    copies: list[weakref.ref[Tensor]]
+
+
+_PRESENT = _Kept(0, None, [])
 
 
 class WrittenAverage:
-    """Puts the average in place of the weights that torch.save() or safetensors get on rank 0."""
+    """Puts the average in place of the weights that PyTorch, safetensors or NumPy write."""
 
     def __init__(self, sync: Any) -> None:
         """Connects the ranks of `sync`, and patches the writers while it lives. Collective."""
-        self.replicas, self._model = Replicas(sync.group, sync.method), weakref.ref(sync.model)
-        self._lock = threading.RLock()
-        self._moment = self.replicas.moment()
-        self._writes: collections.Counter[str] = collections.Counter()  # at that moment
-        self._for_storages: dict[Tensor, Tensor] = {}
-        self.replicas.on_step = self._for_storages.clear
-        for patch in _patches.PICKLED:
-            patch.add_method(self._on_pickle)
-        for patch in _patches.SAFETENSORS:
+        self._model, self.weights = weakref.ref(sync.model), Weights()
+        parameters = list(sync.model.parameters())
+        groups: set[Any] = {sync.group, dist.group.WORLD, *groups_of(parameters)}
+        options = self.weights, not is_async(sync.method), {one.group_name for one in groups}
+        self._replicas = {False: Replicas(sync.group, *options)}  # by is_whole
+        sizes = {one.device_mesh.size() for one in parameters if is_spread(one)}
+        if sizes == {dist.get_world_size()}:
+            self._replicas[True] = Replicas(dist.group.WORLD, *options)  # type: ignore[arg-type]
+            self._replicas[True].is_whole = True
+        self._copies, self._numbers = Copies(sync.model, self.weights), 0
+        self._kept: list[_Kept] = []  # the newest first
+        self._lock, self._is_busy, self._thread = threading.RLock(), False, 0
+        # The last write's moment, and by (number, is_whole) its samples and its average.
+        self._moment, self._known = (0, 0), dict[Any, tuple[contents.Values, contents.Values]]()
+        listeners: dict[Any, Any] = dict.fromkeys(_patches.PICKLED, self._on_pickle)
+        listeners |= dict.fromkeys(_patches.SAFETENSORS, self._on_safetensors)
+        listeners |= {_patches.NUMPY: self._on_numpy, _patches.COLLECTIVE_SAVE: self._on_folder}
+        for patch, listener in listeners.items():
             if patch.can_be_imported:
-                patch.add_method(self._on_safetensors)
+                patch.add_method(listener)
 
-    def _replacements(self, written: Any) -> dict[int, Any]:
-        """Returns what to write in place of the tensors inside `written`, by their id().
+    # ---- the steps ----
 
-        The other ranks only note that they write too. Rank 0 blocks until it knows whether they do.
-        """
-        if (model := self._model()) is None or self.replicas.are_equal:
-            return {}
-        found = contents.weights_in(written, model, self.replicas.parameters)
-        callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-        if not found or any(name.startswith(_NO_CHECKPOINTS) for name in callers):
-            return {}
+    def before_forward(self) -> None:
+        """Notes that this rank has begun a step."""
+        self._keep()
+        self.weights.has_run_forward = True
+        for replicas in self._replicas.values():
+            replicas.before_forward()
+
+    def before_step(self) -> None:
+        """Blocks while rank 0 may still want the weights of the last step."""
+        self._keep()
+        self.weights.is_in_step, self._known, self._thread = True, {}, threading.get_ident()
+        for replicas in self._replicas.values():
+            replicas.before_step()
+
+    def before_average(self) -> None:
+        """Notes that all ranks will have the same weights until their next step."""
+        self._keep()
+        self.weights.are_equal = True
+
+    def _keep(self) -> None:
+        """Lets all ranks keep their weights in host memory, while the program keeps copies."""
+        copies = self._copies.take()
+        ended = [one for one in self._kept if all(copy() is None for copy in one.copies)]
+        if not (copies or ended):
+            return
+        with self._turn():
+            for one in ended:
+                self._kept = [other for other in self._kept if other is not one]
+                self._replicas[False].drop(one.number)
+            if copies:
+                self._numbers = self._numbers % (RANGE - 1) + 1
+                with contextlib.suppress(*_FAILURES):
+                    self._kept.insert(0, _Kept(self._numbers, self.weights.keep(), copies))
+                    self._replicas[False].keep(self._numbers)
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Keeps other threads out, and tells a signal's handler that this one is talking."""
         with self._lock:
+            if self._is_busy:
+                raise Missing("a signal has interrupted another save")
+            self._is_busy = True
             try:
-                return contents.replacements(found, self._average_for(found))
-            except (Missing, MemoryError, RuntimeError) as error:
-                Log().warning(
-                    "tersum: the saved weights are those of rank 0, and not the average: %s", error
-                )
-                return {}
+                yield
+            finally:
+                self._is_busy = False
 
-    def _average_for(self, found: list[contents.Found]) -> dict[Tensor, Tensor]:
-        """Returns the parameters' averages if rank 0 alone writes these tensors, and else {}."""
-        if self._moment != (moment := self.replicas.moment()):
-            self._moment = moment
-            self._writes.clear()
-            self._for_storages.clear()
-        paths = " ".join(one.path for one in found)
-        self._writes[paths] += 1
-        write = f"{self._writes[paths]} {paths}"
-        if isinstance(found[0].written, Tensor):
-            return self.replicas.average_if_alone(write)
-        if self._writes[paths] == 1:  # pickle.dump() passes each storage to torch.save() by itself.
-            self._for_storages.update(self.replicas.average_if_alone(write))
-        return self._for_storages
+    # ---- a write ----
+
+    def _replacements(self, written: Any, is_collective: bool = False) -> dict[int, Any]:
+        """Returns what to write in place of the tensors inside `written`, by their id()."""
+        model, weights = self._model(), self.weights
+        if model is None or (weights.are_equal and not self._kept):
+            return {}
+        result: dict[int, Any] = {}
+        try:
+            with torch.no_grad():
+                for (kept, is_whole), found in self._find(model, written):
+                    with self._turn():
+                        average = self._average(kept, is_whole, found, is_collective)
+                    result |= contents.replacements(found, average)
+        except _FAILURES as error:
+            self._warn(error)
+            return {}
+        if isinstance(written, torch.TypedStorage):
+            return {id(written): one._typed_storage() for one in result.values()}
+        return result
+
+    def _warn(self, error: Exception) -> None:
+        """Says that a write has this rank's own weights, and why."""
+        Log().warning(
+            "tersum: the saved weights are those of rank %d, and may differ from the average: %s",
+            self._replicas.get(True, self._replicas[False]).rank,
+            error,
+        )
+
+    def _find(self, model: Any, written: Any) -> list[tuple[Any, list[contents.Found]]]:
+        """Returns the weights in `written` that need an average, for each (_Kept, is_whole)."""
+        weights = self.weights
+        is_swapped = bool(self._kept) and not weights.are_as_trained()  # maybe to those it kept
+        order = [*self._kept, _PRESENT] if is_swapped else [_PRESENT, *self._kept]
+        present = {one: local(one).detach() for one in weights.parameters}
+        sources = [one.weights.values if one.weights else present for one in order]
+        finder = contents.Finder(model, weights.parameters, sources)
+        if isinstance(written, torch.TypedStorage):
+            earlier = (copy() for one in self._kept for copy in one.copies)
+            copies = [*self._copies.fresh.values(), *(one for one in earlier if one is not None)]
+            found = finder.weights_of(written, copies)
+        else:
+            found = finder.weights_in(written)
+        groups = collections.defaultdict(list)
+        for one in found:
+            if order[one.source] is not _PRESENT or not weights.are_equal:
+                groups[one.source, one.is_whole].append(one)
+        return [((order[source], is_whole), some) for (source, is_whole), some in groups.items()]
+
+    def _average(
+        self, kept: _Kept, is_whole: bool, found: list[contents.Found], is_collective: bool
+    ) -> contents.Values:
+        """Returns the parameters' averages, or {} if this rank's own weights are to be written.
+
+        Some writers come with one tensor after the other, so the ranks talk only for the first.
+        """
+        if is_whole not in self._replicas:
+            raise Missing("the model's mesh lacks its replicas: pass that of HSDP to fully_shard()")
+        replicas = self._replicas[is_whole]
+        if self._moment != (moment := replicas.moment()):
+            self._moment, self._known = moment, {}
+        own = kept.weights.values if kept.weights else {p: p for p in self.weights.parameters}
+        samples, average = self._known.get((kept.number, is_whole), ({}, {}))
+        now = ((sample(own[one.parameter], _SAMPLE), samples[one.parameter]) for one in found)
+        if is_collective or not samples or not all(torch.equal(*pair) for pair in now):
+            samples, average = {p: sample(one, _SAMPLE) for p, one in own.items()}, {}
+            try:
+                packed = replicas.average(kept.number, kept.weights, is_collective)
+                average = packed.values if packed else {}
+            except _FAILURES as error:
+                self._warn(error)
+            self._known[kept.number, is_whole] = samples, average
+        return average
 
     def _on_pickle(
         self, original: Callable[..., Any], written: Any, file: Any, module: Any, *more: Any
     ) -> Any:
         """Stands in for the core of torch.save(), which pickles `written` with `module`."""
-        if replacements := self._replacements(written):
+        if not _callers(_NO_CHECKPOINTS) and (replacements := self._replacements(written)):
             written = replacements.get(id(written), written)
             module = _Replacing(module, replacements)
         return original(written, file, module, *more)
@@ -91,9 +209,48 @@ class WrittenAverage:
         self, original: Callable[..., Any], tensors: Any, *more: Any, **named: Any
     ) -> Any:
         """Stands in for the function through which all writers of safetensors read `tensors`."""
-        if replacements := self._replacements(tensors):
-            tensors = {key: replacements.get(id(one), one) for key, one in tensors.items()}
+        if not _callers(_NO_CHECKPOINTS):
+            tensors = contents.replaced(tensors, self._replacements(tensors))
         return original(tensors, *more, **named)
+
+    def _on_numpy(
+        self, original: Callable[..., Any], file: Any, array: Any, *more: Any, **named: Any
+    ) -> Any:
+        """Stands in for the function through which numpy.save() and savez() write each array."""
+        tensor = None
+        if any(one.shape == array.shape for one in self.weights.parameters):
+            with contextlib.suppress(TypeError, ValueError):  # PyTorch lacks its type or layout.
+                tensor = torch.from_numpy(array if array.flags.writeable else array.copy())
+        if tensor is not None and (replacements := self._replacements(tensor)):
+            array = replacements[id(tensor)].numpy()
+        return original(file, array, *more, **named)
+
+    def _on_folder(self, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        """Stands in for the function with which torch.distributed.checkpoint collects a state."""
+        state = original(*arguments, **named)
+        if any("async" in one.f_globals["__name__"] for one in _callers(_NO_CHECKPOINTS)):
+            return state  # This is the thread of async_save(), which has been here before.
+        is_collective = threading.get_ident() == self._thread and _is_save_of_all_ranks()
+        try:
+            return contents.replaced(state, self._replacements(state, is_collective))
+        finally:
+            with contextlib.suppress(Missing), self._turn():
+                for replicas in self._replicas.values() if is_collective else ():
+                    replicas.end_collective_save()
+
+
+def _is_save_of_all_ranks() -> bool:
+    """Returns whether the arguments of the save() or async_save() that is running say so."""
+    for given in (one.f_locals for one in _callers((_patches.COLLECTIVE_SAVE.module,))):
+        if dist.is_initialized() and not given.get("no_dist"):
+            return dist.get_world_size(given.get("process_group")) == dist.get_world_size()
+    return False
+
+
+def _callers(packages: tuple[str, ...]) -> list[types.FrameType]:
+    """Returns the frames of the calling functions from these packages, the innermost first."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return [one for one in frames if one.f_globals.get("__name__", "").startswith(packages)]
 
 
 class _Replacing:

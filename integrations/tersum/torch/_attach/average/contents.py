@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import collections
+import copy
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -13,17 +14,24 @@ from torch.nn import Module, Parameter
 
 from ...._names import without_wrappers
 from ... import _replicas
+from ..._replicas import is_spread, local
+from .copies import Watched
+from .weights import shard_of
 
 _DEEPEST = 8  # levels of nesting
 _SAMPLE = 16  # elements that are compared before a whole tensor is
 
+# This rank's values of each parameter or of its shard, at some step.
+Values = Mapping[Tensor, Tensor]
+
 
 class Found(NamedTuple):
-    """A tensor or storage that has a parameter's values, with the keys that lead to it."""
+    """A tensor or storage that has a parameter's values."""
 
-    path: str
     written: Any
     parameter: Tensor
+    source: int  # the index of the Values that it has
+    is_whole: bool  # It has all shards of a sharded parameter.
 
 
 def _children(value: Any) -> Iterable[tuple[Any, Any]]:
@@ -39,74 +47,129 @@ def _children(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _tensors_in(value: Any, keys: tuple[Any, ...], seen: set[int]) -> Iterator[tuple[Any, Tensor]]:
-    """Yields the ordinary tensors inside `value`, each once and with the keys that lead to it."""
+    """Yields the ordinary tensors and DTensors inside `value`, each once and with its keys."""
     if id(value) in seen or len(keys) > _DEEPEST or isinstance(value, (int, float, str)):
         return
     seen.add(id(value))
     if not isinstance(value, Tensor):
         for key, child in _children(value):
             yield from _tensors_in(child, (*keys, key), seen)
-    elif type(value) in (Tensor, Parameter) and value.layout == torch.strided and value.numel():
-        yield keys, value
+    elif type(value) in (Tensor, Parameter, Watched) or is_spread(value):
+        if value.layout == torch.strided and local(value).numel():
+            yield keys, value
 
 
 def _place(tensor: Tensor) -> tuple[Any, ...]:
     """Returns what two tensors have in common only if they are the same memory."""
+    tensor = local(tensor)
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _is_copy(tensor: Tensor, parameter: Tensor) -> bool:
-    """Returns whether `tensor` has the parameter's values, maybe on another device or rounded."""
-    if tensor.shape != parameter.shape or tensor.is_meta:
+def _is_whole(tensor: Tensor, parameter: Tensor) -> bool:
+    """Returns whether a plain tensor has the shape of all shards of a sharded parameter."""
+    return local(parameter).shape != tensor.shape == parameter.shape and not is_spread(tensor)
+
+
+def _has_values(tensor: Tensor, parameter: Any, values: Tensor | None) -> bool:
+    """Returns whether `tensor` has these values of `parameter`, on any device and maybe rounded."""
+    if _is_whole(tensor, parameter):
+        tensor = shard_of(tensor, parameter, parameter.device_mesh.get_rank())
+    tensor = local(tensor).detach()
+    if values is None or tensor.shape != values.shape or tensor.is_meta:
         return False
-    if not (tensor.is_floating_point() or tensor.is_complex()):
-        return False
-    samples = _replicas.sample(parameter, _SAMPLE), _replicas.sample(tensor, _SAMPLE)
-    return _replicas.are_equal(*samples) and torch.equal(tensor, parameter.detach().to(tensor))
+    if _place(tensor) == _place(values) or not (tensor.is_floating_point() or tensor.is_complex()):
+        return _place(tensor) == _place(values)
+    samples = _replicas.sample(values, _SAMPLE), _replicas.sample(tensor, _SAMPLE)
+    return _replicas.are_equal(*samples) and torch.equal(tensor, values.to(tensor))
 
 
-def weights_in(written: Any, model: Module, parameters: list[Tensor]) -> list[Found]:
-    """Returns what inside `written` is one of these parameters of `model`, or an exact copy of one.
+class Finder:
+    """Recognizes the trained parameters of a model."""
 
-    A copy counts only under a key that is the parameter's name, with or without a prefix.
-    """
-    if isinstance(written, torch.TypedStorage):
-        whole = written._untyped_storage.data_ptr(), written._untyped_storage.nbytes()
-        return [Found("", written, p) for p in parameters if (p.data_ptr(), p.nbytes) == whole]
-    by_place, own = {_place(one): one for one in parameters}, set(parameters)
-    by_ending = collections.defaultdict(list)
-    for name, parameter in model.named_parameters(remove_duplicate=False):
-        if parameter in own:
-            by_ending[name.rpartition(".")[2]].append((f".{without_wrappers(name)}", parameter))
-    found = []
-    for keys, tensor in _tensors_in(written, (), set()):
-        key = f".{without_wrappers(str(keys[-1]))}" if keys else ""
-        alike = by_ending.get(key.rpartition(".")[2], ())
-        named = (one for name, one in alike if name.endswith(key) or key.endswith(name))
-        original = by_place.get(_place(tensor))
-        if original is None:
-            original = next((one for one in named if _is_copy(tensor, one)), None)
-        if original is not None:
-            found.append(Found("/".join(map(str, keys)) or "/", tensor, original))
-    return found
+    def __init__(self, model: Module, parameters: list[Tensor], sources: Sequence[Values]) -> None:
+        """Looks for the values in `sources`. Of several that fit equally, the first counts."""
+        self._parameters, self._sources = parameters, sources
+        self._by_place = {_place(one): one for one in parameters}
+        self._by_ending = collections.defaultdict(list)
+        own = set(parameters)
+        for name, parameter in model.named_parameters(remove_duplicate=False):
+            if parameter in own:
+                ending = name.rpartition(".")[2]
+                self._by_ending[ending].append((f".{without_wrappers(name)}", parameter))
+
+    def _candidates(self, keys: tuple[Any, ...], tensor: Tensor) -> list[Tensor]:
+        """Returns the parameters of which the tensor under these keys may be a copy.
+
+        Inside a container, its key must be a parameter's name, with or without a prefix. A tensor
+        that is written by itself must only not be constant, as any other tensor of zeros is.
+        """
+        if (same := self._by_place.get(_place(tensor))) is not None:
+            return [same]
+        if not keys:
+            alike = [one for one in self._parameters if one.shape == tensor.shape]
+            flat = local(tensor).flatten()
+            return alike if alike and not flat.is_meta and (flat != flat[0]).any() else []
+        key = f".{without_wrappers(str(keys[-1]))}"
+        named = self._by_ending.get(key.rpartition(".")[2], ())
+        return [one for name, one in named if name.endswith(key) or key.endswith(name)]
+
+    def weights_in(self, written: Any) -> list[Found]:
+        """Returns what inside `written` is a parameter, or an exact copy of one from any source.
+
+        A weight that has not changed fits several. It goes with most of its container.
+        """
+        options = []
+        for keys, tensor in _tensors_in(written, (), set()):
+            fitting = [
+                Found(tensor, parameter, index, _is_whole(tensor, parameter))
+                for parameter in self._candidates(keys, tensor)
+                for index, values in enumerate(self._sources)
+                if _has_values(tensor, parameter, values.get(parameter))
+            ]
+            options += [(keys[:-1], fitting)] * bool(fitting)
+        votes = collections.Counter((path, one.source) for path, some in options for one in some)
+        return [max(some, key=lambda one: votes[path, one.source]) for path, some in options]  # noqa: B023
+
+    def weights_of(self, storage: Any, copies: Iterable[Tensor]) -> list[Found]:
+        """Does what weights_in() does, for the whole storage of a parameter or of one of `copies`.
+
+        pickle.dump() passes each storage to torch.save() by itself.
+        """
+        whole = storage._untyped_storage.data_ptr(), storage._untyped_storage.nbytes()
+        for tensor in *map(local, self._parameters), *copies:
+            if (tensor.data_ptr(), tensor.nbytes) == whole:
+                return self.weights_in(tensor)
+        return []
 
 
-def replacements(found: list[Found], values: Mapping[Tensor, Tensor]) -> dict[int, Any]:
-    """Returns for the id() of each object that was found a like one with its parameter's `values`.
+def replacements(found: list[Found], values: Values) -> dict[int, Tensor]:
+    """Returns for the id() of each tensor that was found a like one with its parameter's `values`.
 
     Tensors that share their memory get replacements that do so too.
     """
     made: dict[Any, Tensor] = {}
-    result: dict[int, Any] = {}
-    for _, written, parameter in found if values else ():
-        like = written if isinstance(written, Tensor) else parameter
-        if _place(like) not in made:
-            made[_place(like)] = torch.empty_like(like.detach()).copy_(values[parameter])
-        new = made[_place(like)].detach()
-        if like is not written:
-            result[id(written)] = new._typed_storage()
-            continue
-        new = Parameter(new, False) if isinstance(written, Parameter) else new
-        vars(new).update(vars(written))
+    result = {}
+    for written, parameter, _, _ in found if values else ():
+        if (place := _place(written)) not in made:
+            made[place] = torch.empty_like(written, requires_grad=False)
+            local(made[place]).copy_(values[parameter])
+        new = made[place].detach()
+        if not is_spread(written):
+            new = Parameter(new, False) if isinstance(written, Parameter) else new
+            vars(new).update(vars(written))
         result[id(written)] = new.requires_grad_(written.requires_grad)
     return result
+
+
+def replaced(value: Any, by_id: Mapping[int, Any], depth: int = 0) -> Any:
+    """Returns nested dicts, lists and tuples with other objects in place of some, by their id()."""
+    if depth > _DEEPEST or not (isinstance(value, (dict, list)) or type(value) is tuple):
+        return by_id.get(id(value), value)
+    items = list(value.items() if isinstance(value, dict) else enumerate(value))
+    changes = [(k, new) for k, one in items if (new := replaced(one, by_id, depth + 1)) is not one]
+    if not changes:
+        return value
+    result: Any = list(value) if isinstance(value, tuple) else copy.copy(value)
+    for key, new in changes:
+        result[key] = new
+    return tuple(result) if isinstance(value, tuple) else result
