@@ -349,6 +349,12 @@ NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
 SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 EXIT_STATUS = Patch("sys", "exit", _before)
+DEFAULT_GROUP_CHANGE = Patch(_C10D, "_update_default_pg", _before)  # It gets None at the end.
+_DCP = "torch.distributed.checkpoint"
+SAVE_PLAN = Patch(f"{_DCP}.default_planner", "DefaultSavePlanner.set_up_planner", _around)
+LOAD_PLAN = Patch(f"{_DCP}.default_planner", "DefaultLoadPlanner.set_up_planner", _before)
+GET_STATE = Patch(f"{_DCP}.state_dict", "_get_optim_state_dict", _around)
+SET_STATE = Patch(f"{_DCP}.state_dict", "_load_optim_state_dict", _around)
 # The watch of a loop uses these, NEW_OPTIMIZER, SCALED_STEP and AFTER_STEP.
 BACKWARD = Patch("torch.autograd", "_engine_run_backward", _before)  # It gets only tuples.
 AFTER_BACKWARD = Patch("torch.autograd", "_engine_run_backward", _after)
@@ -419,9 +425,7 @@ SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 PICKLED = [Patch("torch.serialization", name, _around) for name in ("_save", "_legacy_save")]
 SAFETENSORS = [Patch("safetensors.torch", one, _around) for one in ("_flatten", "_flatten_as_ptr")]
 NUMPY = Patch("numpy.lib.format", "write_array", _around)
-COLLECTIVE_SAVE = Patch(
-    "torch.distributed.checkpoint.state_dict_saver", "_stateful_to_state_dict", _around
-)
+COLLECTIVE_SAVE = Patch(f"{_DCP}.state_dict_saver", "_stateful_to_state_dict", _around)
 COPIED_PARAMETER = Patch("torch.nn.parameter", "Parameter.__deepcopy__", _around)
 
 pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.

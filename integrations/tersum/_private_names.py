@@ -74,7 +74,7 @@ NAMES = {
     "torch.distributed": "_spmd_no_typecheck",
     "torch.distributed.distributed_c10d": """
         _get_default_store _new_process_group_helper _register_process_group _world
-        init_process_group new_group""",
+        _update_default_pg init_process_group new_group""",
     "torch.distributed.distributed_c10d:_World": "pg_map",
     "torch.distributed.device_mesh": "_mesh_resources",
     "torch.distributed.device_mesh:DeviceMesh": "_get_root_mesh _pg_registry",
@@ -150,7 +150,9 @@ CODE = {
     f"{_FSDP2}._fsdp_collectives:foreach_all_gather": """
         param_all_gather_input_dtypes param_all_gather_input_numels""",
     f"{_FSDP2}._fsdp_collectives:foreach_reduce": "fsdp_params",
+    "torch.distributed.checkpoint.state_dict:_get_optim_state_dict": "",
     "torch.distributed.checkpoint.state_dict:_init_optim_state": "",
+    "torch.distributed.checkpoint.state_dict:_load_optim_state_dict": "",
     "torch.utils.cpp_extension:_get_build_directory": "",
     "torch._inductor.cudagraph_trees": "",
 }

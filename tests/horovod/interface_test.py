@@ -1,6 +1,6 @@
 """Horovod's interface, as its users write it. Every rank runs this file:
 
-    tersum-run -n 2 --horovod -- python interface_test.py
+tersum-run -n 2 --horovod -- python interface_test.py
 """
 
 import json
@@ -55,23 +55,35 @@ class Operations(unittest.TestCase):
     def test_meet_in_any_order(self):
         names = [str(i) for i in range(200)]
         random.Random(RANK).shuffle(names)
-        handles = {name: hvd.allreduce_async(torch.full((int(name) + 1,), float(RANK)), name=name, op=hvd.Sum)
-                   for name in names}
+        handles = {
+            name: hvd.allreduce_async(
+                torch.full((int(name) + 1,), float(RANK)), name=name, op=hvd.Sum
+            )
+            for name in names
+        }
         for name, handle in handles.items():
-            self.assertEqual(hvd.synchronize(handle).tolist(), [SIZE * (SIZE - 1) / 2] * (int(name) + 1))
+            self.assertEqual(
+                hvd.synchronize(handle).tolist(), [SIZE * (SIZE - 1) / 2] * (int(name) + 1)
+            )
 
     def test_errors_name_ranks_and_values(self):
-        with self.assertRaisesRegex(HorovodInternalError, r"the shape is \[1\] on rank 0 and \[2\] on rank"):
+        with self.assertRaisesRegex(
+            HorovodInternalError, r"the shape is \[1\] on rank 0 and \[2\] on rank"
+        ):
             hvd.allreduce(torch.ones(2 if RANK else 1), name="shapes")
         self.assertEqual(hvd.allreduce(torch.ones(2), name="shapes").tolist(), [1, 1])
 
     def test_bfloat16(self):
-        self.assertEqual(hvd.allreduce(torch.ones(3, dtype=torch.bfloat16), op=hvd.Sum).tolist(), [SIZE] * 3)
+        self.assertEqual(
+            hvd.allreduce(torch.ones(3, dtype=torch.bfloat16), op=hvd.Sum).tolist(), [SIZE] * 3
+        )
 
     def test_ragged_results(self):
         rows = hvd.allgather(torch.full((RANK, 2), RANK))
         self.assertEqual(rows.tolist(), [[r, r] for r in range(SIZE) for _ in range(r)])
-        result, received = hvd.alltoall(torch.arange(SIZE * (SIZE + 1) // 2), splits=list(range(1, SIZE + 1)))
+        result, received = hvd.alltoall(
+            torch.arange(SIZE * (SIZE + 1) // 2), splits=list(range(1, SIZE + 1))
+        )
         self.assertEqual(received.tolist(), [RANK + 1] * SIZE)
         self.assertEqual(len(result), SIZE * (RANK + 1))
 
@@ -81,8 +93,11 @@ class Optimizer(unittest.TestCase):
         self.model = model_of()
 
     def distributed(self, lr=1.0, **options):
-        return hvd.DistributedOptimizer(torch.optim.SGD(self.model.parameters(), lr=lr),
-                                        named_parameters=self.model.named_parameters(), **options)
+        return hvd.DistributedOptimizer(
+            torch.optim.SGD(self.model.parameters(), lr=lr),
+            named_parameters=self.model.named_parameters(),
+            **options,
+        )
 
     def assert_moved_by(self, before, gradients, factor=1.0):
         for parameter, start, gradient in zip(self.model.parameters(), before, gradients):
@@ -92,7 +107,12 @@ class Optimizer(unittest.TestCase):
         return [parameter.detach().clone() for parameter in self.model.parameters()]
 
     def test_steps_with_the_average(self):
-        for options in ({}, {"groups": 2}, {"gradient_predivide_factor": 2.0}, {"compression": hvd.Compression.spec("none")}):
+        for options in (
+            {},
+            {"groups": 2},
+            {"gradient_predivide_factor": 2.0},
+            {"compression": hvd.Compression.spec("none")},
+        ):
             with self.subTest(options):
                 self.model = model_of()
                 optimizer = self.distributed(**options)
@@ -108,7 +128,9 @@ class Optimizer(unittest.TestCase):
         before, expected = self.copies(), averages_of(self.model)
         norm = torch.stack([gradient.norm() for gradient in expected]).norm()
         backward(self.model)
-        torch.testing.assert_close(torch.nn.utils.clip_grad_norm_(self.model.parameters(), 0.1), norm)
+        torch.testing.assert_close(
+            torch.nn.utils.clip_grad_norm_(self.model.parameters(), 0.1), norm
+        )
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             optimizer.step()
@@ -124,7 +146,9 @@ class Optimizer(unittest.TestCase):
         scaler.update()
         self.assert_moved_by(before, expected)
         optimizer.zero_grad()
-        loss = self.model(x).sum() * (float("inf") if RANK == SIZE - 1 else 1.0)  # all ranks skip that step
+        loss = self.model(x).sum() * (
+            float("inf") if RANK == SIZE - 1 else 1.0
+        )  # all ranks skip that step
         before = self.copies()
         scaler.scale(loss).backward()
         scaler.step(optimizer)
@@ -141,7 +165,10 @@ class Optimizer(unittest.TestCase):
             everywhere = hvd.allgather(parameter.detach()[None])
             self.assertTrue((everywhere == everywhere[0]).all())
         x, y = batch_of(RANK)
-        losses = [hvd.allreduce(torch.nn.functional.mse_loss(model(x), y).detach()) for model in (self.model, model_of())]
+        losses = [
+            hvd.allreduce(torch.nn.functional.mse_loss(model(x), y).detach())
+            for model in (self.model, model_of())
+        ]
         self.assertLess(losses[0], 0.8 * losses[1])
 
     def test_the_newest_optimizer_counts_and_takes_more_parameters(self):
@@ -161,9 +188,12 @@ class Optimizer(unittest.TestCase):
                 for parameter, gradient in zip(model.parameters(), averages_of(model)):
                     parameter.grad = gradient
                 optimizer.step()
+
         for steps in (0, 2):  # a fresh one stays fresh: Adam counts its steps
             alone, models = model_of(), model_of(seed=RANK)
-            ours, theirs = (torch.optim.Adam(model.parameters(), lr=0.1) for model in (models, alone))
+            ours, theirs = (
+                torch.optim.Adam(model.parameters(), lr=0.1) for model in (models, alone)
+            )
             if RANK == 0:
                 train(ours, models, steps)
             train(theirs, alone, steps)
@@ -176,18 +206,28 @@ class Optimizer(unittest.TestCase):
 
     def test_compressors_take_momentum_over(self):
         """Where little is left out, results are those of the optimizer's own momentum."""
+
         def train(spec, optimizer=torch.optim.SGD, **options):
             torch.manual_seed(0)
             model = torch.nn.Linear(60, 50)  # its bias is too small to be compressed
-            optimizer = hvd.DistributedOptimizer(optimizer(model.parameters(), lr=0.1, weight_decay=0.1, **options),
-                                                 named_parameters=model.named_parameters(), compression=hvd.Compression.spec(spec))
+            optimizer = hvd.DistributedOptimizer(
+                optimizer(model.parameters(), lr=0.1, weight_decay=0.1, **options),
+                named_parameters=model.named_parameters(),
+                compression=hvd.Compression.spec(spec),
+            )
             x = torch.randn(8, 60, generator=torch.Generator().manual_seed(RANK))
             for _ in range(5):
                 optimizer.zero_grad()
                 model(x).square().mean().backward()
                 optimizer.step()
             return [parameter.detach() for parameter in model.parameters()]
-        torch.testing.assert_close(train("fp16+ef+momentum=0.9", momentum=0.9), train("none", momentum=0.9), atol=1e-4, rtol=1e-3)
+
+        torch.testing.assert_close(
+            train("fp16+ef+momentum=0.9", momentum=0.9),
+            train("none", momentum=0.9),
+            atol=1e-4,
+            rtol=1e-3,
+        )
         with self.assertRaisesRegex(ValueError, "Adam"):
             train("topk+ef+momentum=0.9", torch.optim.Adam)
 
@@ -202,17 +242,24 @@ class Optimizer(unittest.TestCase):
 
 class Others(unittest.TestCase):
     def test_batch_norm_over_all_ranks(self):
-        ranks = [torch.randn(3 + rank, 4, 2, generator=torch.Generator().manual_seed(rank)) for rank in range(SIZE)]
+        ranks = [
+            torch.randn(3 + rank, 4, 2, generator=torch.Generator().manual_seed(rank))
+            for rank in range(SIZE)
+        ]
         ours, theirs = hvd.SyncBatchNorm(4), torch.nn.BatchNorm1d(4)
         mine, whole = ranks[RANK].clone().requires_grad_(), torch.cat(ranks).requires_grad_()
         result, expected = ours(mine), theirs(whole)
         begin = sum(map(len, ranks[:RANK]))
-        torch.testing.assert_close(result, expected[begin:begin + len(mine)])
+        torch.testing.assert_close(result, expected[begin : begin + len(mine)])
         torch.testing.assert_close(ours.running_var, theirs.running_var)
-        (result ** 3).sum().backward()
-        (expected ** 3).sum().backward()
-        torch.testing.assert_close(mine.grad, whole.grad[begin:begin + len(mine)], atol=1e-5, rtol=1e-4)
-        torch.testing.assert_close(hvd.allreduce(ours.weight.grad, op=hvd.Sum), theirs.weight.grad, atol=1e-4, rtol=1e-4)
+        (result**3).sum().backward()
+        (expected**3).sum().backward()
+        torch.testing.assert_close(
+            mine.grad, whole.grad[begin : begin + len(mine)], atol=1e-5, rtol=1e-4
+        )
+        torch.testing.assert_close(
+            hvd.allreduce(ours.weight.grad, op=hvd.Sum), theirs.weight.grad, atol=1e-4, rtol=1e-4
+        )
 
     def test_timeline(self):
         os.environ["HOROVOD_TIMELINE"] = "DYNAMIC"
@@ -222,10 +269,13 @@ class Others(unittest.TestCase):
             hvd.stop_timeline()
             if RANK == 0:
                 with open(f"{folder}/timeline.json", encoding="utf-8") as file:
-                    self.assertIn("allreduce.seen", [event["args"].get("name") for event in json.load(file)])
+                    self.assertIn(
+                        "allreduce.seen", [event["args"].get("name") for event in json.load(file)]
+                    )
 
     def test_variables_are_not_ignored(self):
         from tersum.horovod import _environment
+
         os.environ.update(HOROVOD_FUSION_THRESHOLD="1000", HOROVOD_CYCLE_TIME="5")
         try:
             with self.assertWarnsRegex(UserWarning, "HOROVOD_CYCLE_TIME"):

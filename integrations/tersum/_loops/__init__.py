@@ -28,6 +28,14 @@ __all__ = ["ROWS", "Doubt", "LoopWatch", "Owed", "Parts", "Way", "hurries", "req
 _WARY_UPDATES = 16  # For so many updates after the start or an undone pass, it looks more closely.
 _MOST_COPIED = 1 << 28  # A model with more parameters never has its residuals copied.
 
+_watches: weakref.WeakSet[LoopWatch] = weakref.WeakSet()
+
+
+def look_now() -> None:
+    """Lets all watches see which gradients have been cleared, before others take their place."""
+    for watch in list(_watches):
+        watch.look()
+
 
 class LoopWatch:
     """Watches what a program does with the gradients of one model whose exchanges have state."""
@@ -50,6 +58,7 @@ class LoopWatch:
         self._was_absent = self._sees_rewrites = False
         for optimizer in optimizers:
             _optimizers.note(optimizer)
+        _watches.add(self)
         self._undo = contextlib.ExitStack()
         weakref.finalize(self, self._undo.close).atexit = False
         self._undo.callback(_optimizers.follow())
@@ -167,18 +176,23 @@ class LoopWatch:
         """Whether some pass has had no optimizer step yet, so that it should stay uncommitted."""
         return self.has_state and not self._evidence.has_stepped()
 
+    def follows_updates(self) -> bool:
+        """Returns whether it knows which backward passes have been applied."""
+        return self.has_state and not self._was_absent and bool(self._evidence.held())
+
     def _is_unapplied(self, parts: Sequence[int]) -> bool:
         """Returns whether a checkpoint is to leave out the last pass of these parts.
 
-        It has no gradients, so it must not have the residuals of those that no step has used.
+        It has no gradients, so it must not have the residuals of those that no step has used. This
+        call changes nothing, so it may come at any time, and from any thread.
         """
-        evidence = self._evidence
-        if _torch_private.is_in_backward() or self._was_absent or not self.may_undo:
+        if self._was_absent or not self.has_state:
             return False
-        evidence.look()
-        opened = self._parts.open().intersection(parts)
-        unused = (opened & evidence.established) - evidence.used
-        if not opened.isdisjoint(evidence.used):  # Only the whole pass can be left out.
+        evidence = self._evidence
+        opened, applied = self._parts.open().intersection(parts), evidence.applied()
+        if unused := opened - applied:
+            unused &= evidence.held()
+        if not opened.isdisjoint(applied):  # Only the whole pass can be left out.
             unused &= self._ever_cleared
         return bool(unused) and (self._parts.is_in_flight() or not evidence.have_changed(unused))
 

@@ -160,10 +160,14 @@ class Evidence:
             self.check_writes()
         self.remember_gradients()
 
+    def applied(self) -> set[int]:
+        """Returns the parts whose passes an optimizer's step has at least begun to apply."""
+        begun = {self._part_of[one] for one in list(self._updating)}
+        return (self._stepped | begun) - self.cleared | self.used
+
     def has_stepped(self) -> bool:
         """Returns whether an optimizer's step has at least begun for all open parts."""
-        begun = {self._part_of[one] for one in self._updating}
-        return self._parts.open() <= self.used | self._stepped | begun
+        return self._parts.open() <= self.applied()
 
     # ---- weights ----
 

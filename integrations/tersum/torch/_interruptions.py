@@ -22,9 +22,6 @@ _Result = TypeVar("_Result")
 
 PATIENCE = 2.0  # seconds that a save waits for other ranks after a signal
 
-# While code of these modules runs, weights, optimizer and residuals may not belong together.
-_CHANGING = ("tersum.torch._", "torch.optim.")
-
 
 def _code_of(function: Any) -> CodeType | None:
     """Returns the code that runs first when a function, method, partial or object is called."""
@@ -100,10 +97,14 @@ def patience() -> datetime.timedelta | None:
     return datetime.timedelta(seconds=PATIENCE) if is_urgent() else None
 
 
-def is_inside_update() -> bool:
-    """Returns whether a signal has interrupted Tersum's own code or that of an optimizer."""
-    modules = (str(frame.f_globals.get("__name__")) for frame in _interrupted() or ())
-    return any(module.startswith(_CHANGING) for module in modules)
+def is_inside_update(ours: str = "tersum.torch._") -> bool:
+    """Returns whether a signal has interrupted an optimizer, or a module whose name begins so.
+
+    Weights, optimizer and residuals may then not belong together.
+    """
+    frames = (one for one in _interrupted() or () if one.f_code.co_name != "zero_grad")
+    modules = (str(frame.f_globals.get("__name__")) for frame in frames)
+    return any(module.startswith((ours, "torch.optim.")) for module in modules)
 
 
 def interruptible(call: Callable[[], _Result]) -> _Result:

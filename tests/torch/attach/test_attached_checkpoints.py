@@ -141,9 +141,14 @@ def load_unsuitable(me, folder):
     assert len(in_handler(save) if me.rank else save()) == me.rank
     missing = warning(residuals, f"rank 1 finds no tersum_state_1.pt in {folder}")
     assert checkpoints.read_files(residuals.attachment, folder) == [] and heard() == missing
-    # Rank 1 saves between a backward pass and its step, and must remove its older file.
+    # Rank 1 saves inside the optimizer's step, and must remove its older file.
     residuals.backward(1)
-    assert (in_handler(save) if me.rank else save()) == []
+    gathered = []
+    residuals.optimizer.register_step_pre_hook(
+        lambda *_: gathered.append(in_handler(save) if me.rank else save())
+    )
+    residuals.optimizer.step()
+    assert gathered == [[]]
     lack = "this checkpoint lacks the residuals of compression: a signal has interrupted"
     assert [one[: len(lack)] for one in heard()] == [lack, lack] * me.rank
     assert (folder / f"tersum_state_{me.rank}.pt").exists() == (me.rank == 0)

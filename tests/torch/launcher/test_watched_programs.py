@@ -104,13 +104,13 @@ def saves_two_models(rank):
         return {key: [one["rank"] for one in its] for key, its in state["tersum"].items()}
 
     step(optimizer, *wrapped)
-    state, nothing = saved(), {"0": [], "3": []}
-    whole = dict.fromkeys(nothing, [rank] if rank else [0, 1, 2])
+    state = saved()
+    whole = dict.fromkeys("03", [rank] if rank else [0, 1, 2])
     assert origins(state) == whole
     assert "tersum" not in unrelated.state_dict()
     lazy = optimizer.state_dict()
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        assert origins(pool.submit(copy.deepcopy, lazy).result()) == nothing
+        assert origins(pool.submit(copy.deepcopy, lazy).result()) == whole
     losses = list(map(loss_of, wrapped))
     assert origins(saved()) == whole
     sum(losses).backward()
@@ -127,9 +127,8 @@ def saves_two_models(rank):
 
 
 @pytest.mark.soak
-def test_each_model_has_its_key_and_a_save_at_a_bad_moment_says_why():
-    for said in run(saves_two_models, ranks=3, compressor=EF):
-        assert [one.split(": ")[2] for one in said] == ["another thread saves it"] * 2
+def test_each_model_has_its_key_in_any_thread():
+    assert run(saves_two_models, ranks=3, compressor=EF) == [[]] * 3
 
 
 def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():

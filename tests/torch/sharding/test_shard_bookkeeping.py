@@ -136,8 +136,8 @@ def refuses_and_warns(me):
     longer.c, wider.a = nn.Parameter(torch.zeros(5)), nn.Parameter(torch.zeros(61, 71))
     with pytest.raises(ValueError, match="had 2 parameters when the state was saved, and has 3"):
         tt.compress(sharded((2,), longer), TOP_K).load_state_dict(state)
-    with pytest.raises(ValueError, match="had different shapes"):
-        tt.compress(sharded((2, 1), wider), TOP_K).load_state_dict(everyone)
+    (grown := tt.compress(sharded((2, 1), wider), TOP_K)).load_state_dict(everyone)
+    assert grown.step == 0 < reducer.step  # Its residuals are dropped.
     with pytest.warns(UserWarning, match="no residuals of this model"):
         tt.compress(sharded((2,), nested), TOP_K).load_state_dict(state)
     del state["exchange"][f"rank {me.rank} of 2"][":1"]

@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from ..._output import Log
 from .. import _agreement, _compress, _groups, _interruptions, _replicas, _sync
-from .._checkpoints.direct import FORMAT, require_known_format
+from .._checkpoints.entry import FORMAT, require_known_format
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
@@ -232,7 +232,7 @@ class Attachment:
     def save(self, with_optimizers: bool = True) -> State | str:
         """Returns this rank's state for a framework's checkpoint, or the reason why it has none.
 
-        It has none inside a step, or if a rank is lost. Pass the reason to warn_of_checkpoint().
+        It has none inside an update, or if a rank is lost. Pass the reason to warn_of_checkpoint().
         Under sync() that is the state of sync() and this rank's weights. Otherwise it is the
         residuals, or only the step number if the compressor is stateless. While states from
         load_later() are still waiting, it returns this rank's one of those.
@@ -241,6 +241,10 @@ class Attachment:
         """
         if self._deferred:
             return self._deferred[self.rank % len(self._deferred)]
+        if self.has_state and not self.options.sync:
+            handle = self.handle
+            saved: State | str = handle._boundary.read(handle._source, lambda: self._state(False))
+            return saved
         return boundary.attempt(lambda: self._state(with_optimizers), self.obstacle())
 
     def _state(self, with_optimizers: bool) -> State:
@@ -257,7 +261,8 @@ class Attachment:
         if policy.launched.chooses:  # A resumed run may choose otherwise.
             state.update(model=self._name, compressor=self.options.choice.spec or "none")
         if _interruptions.is_urgent() and not self.options.sync:  # Only sync() mends other steps.
-            state["moment"] = state.get("step", self.handle.step)
+            applied = self.handle.step - self.handle._boundary.unapplied(self.handle._source)
+            state["moment"] = state.get("step", applied)
         return state
 
     def needs_saving(self, steps: int | None = None) -> bool:

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import functools
-import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import torch
 from torch.optim import Optimizer
 
-from ... import _optimizers
+from ... import _optimizers, _patches
+from ..._placeholders import Saver, distributed
 from .. import _groups
 from .._gradients import boundary
 from .._gradients.forward import weakly
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
 from . import entry, replicas
-from .entry import State
+from .entry import State, require_known_format
+
+_DIFFERENT_STEPS = "a signal has made the ranks save in different steps"
+_CONTINUED = (
+    "training has continued since optimizer.state_dict(): save it at once, or keep it with "
+    "copy.deepcopy()"
+)
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
 
@@ -77,12 +83,32 @@ def carries(parameters: Iterable[torch.Tensor]) -> bool:
 
 def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
     """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), without fetching."""
-    _optimizers.note(optimizer)
-    found = {key: one for one in carriers() if (key := one.key_in(optimizer)) is not None}
+    add_entry(state, [optimizer])
+
+
+def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
+    """Does what on_save() does, for one state of several optimizers."""
+    found: dict[str, Carrier] = {}
+    start = 0
+    for optimizer in optimizers:
+        _optimizers.note(optimizer)
+        indices = {one: one.index_in(optimizer) for one in carriers()}
+        found |= {str(start + index): one for one, index in indices.items() if index is not None}
+        start += len(parameters_of(optimizer))
     savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
     is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
-    entry.add(state, optimizer, savers, has_residuals, is_whole)
+    entry.add(state, optimizers, savers, has_residuals, is_whole)
+
+
+DISTRIBUTED_LISTENERS = distributed.listeners(add_entry, entry.on_set_state)
+
+
+def _release_ranks() -> None:
+    """Lets the other ranks exit at the end of the job, since this process will wait for that."""
+    for one in carriers():
+        one.fetch_last()
+    replicas.end_fetching()
 
 
 class Carrier:
@@ -97,16 +123,32 @@ class Carrier:
         self.has_residuals = owner.has_state and not has_sync
         self.is_exact = False  # Rank 0 saves each rank's residuals, even if their sum would do.
         self.on_fetched: Callable[[int], object] = int  # It gets the bytes that have arrived.
-        self.thread = 0  # the id of the thread that trains
+        self._last: tuple[Any, list[State]] | None = None  # fetched before the other ranks left
         self._has_sync, self._forwards, self._has_begun = has_sync, 0, False
         if not has_sync:
             owner.handle._take_loaded = weakly(self._restorer)
         if self.has_residuals and owner.is_replicated:
-            owner.handle._source.exchanges()[0].offer_state()
+            self._offer_state()
         if not is_dense:
             _carriers[self] = None
 
-    def key_in(self, optimizer: Optimizer) -> str | None:
+    def _offer_state(self) -> None:
+        """Lets rank 0 fetch the other ranks' residuals. Collective."""
+        reducer = self.owner.handle
+        reducer._source.exchanges()[0].offer_state()
+        if reducer._cleared is not None:
+            reducer._cleared.is_fetched = self.owner.size > 1
+        if replicas.has_started_others(self.owner.all_gather):
+            listener = _patches.uncompiled(lambda group: group is None and _release_ranks())
+            reducer._undo.callback(_patches.DEFAULT_GROUP_CHANGE.add(listener))
+
+    def fetch_last(self) -> None:
+        """On rank 0, fetches and keeps the present states for any later checkpoint."""
+        if self.has_residuals and self.owner.is_replicated and self.owner.rank == 0:
+            progress = self._progress()
+            self._last = progress, self._read(self.owner.handle, fetches=True)
+
+    def index_in(self, optimizer: Optimizer) -> int | None:
         """Returns this model's key in the optimizer's state, or None if that does not carry it.
 
         The key is the index, within the optimizer, of the model's first parameter that is trainable
@@ -118,53 +160,64 @@ class Carrier:
         candidates = [parameter for parameter in self.parameters if parameter in held]
         first = max(candidates, key=lambda parameter: parameter.requires_grad, default=None)
         its = parameters_of(optimizer) if optimizer in outer else []
-        return next((str(i) for i, parameter in enumerate(its) if parameter is first), None)
+        return next((i for i, parameter in enumerate(its) if parameter is first), None)
 
-    def _progress(self) -> int:
-        """Returns a number that changes whenever training changes the model's state."""
-        return self._forwards if self._has_sync else int(self.owner.handle._source.steps)
+    def _progress(self) -> Any:
+        """Returns a value that changes whenever training changes the model's state."""
+        handle = self.owner.handle
+        return self._forwards if self._has_sync else handle._boundary.progress(handle._source)
 
-    def _obstacle(self, progress: int) -> str:
+    def _obstacle(self, handle: Any, progress: Any) -> str:
         """Returns why the state of the moment `progress` cannot be saved, or ""."""
         if self.owner.is_closed:
             return "compression has ended since optimizer.state_dict(): save it at once"
-        if progress != self._progress():
-            return (
-                "training has continued since optimizer.state_dict(): save it at once, or keep it "
-                "with copy.deepcopy()"
-            )
-        others = {one.native_id for one in threading.enumerate()} - {threading.get_native_id()}
-        if self.has_residuals and self.thread in others:
-            return "another thread saves it: pass that thread copy.deepcopy(optimizer.state_dict())"
-        return ""
+        if self._has_sync:
+            return _CONTINUED * (progress != self._forwards)
+        return _CONTINUED * bool(handle._boundary.has_continued(handle._source, progress))
 
-    def saver(self) -> Callable[[], list[State]]:
+    def saver(self) -> Saver:
         """Returns a function that saves the present state, even after the model has been freed."""
         return functools.partial(self._save, self.owner.handle, self._progress())
 
-    def _save(self, handle: Any, progress: int) -> list[State]:
-        """Returns the states that this rank should pickle. Inside a step it has none, and warns.
-
-        The first is its own. Under DDP with residuals, rank 0 fetches those of the others too.
+    def _save(self, handle: Any, progress: Any, fetches: bool) -> list[State]:
+        """Returns the states that this rank should write. If it has none, it warns.
 
         progress: The result of _progress() when state_dict() was called.
         """
-        owner = self.owner
-        own = self._obstacle(progress) or owner.save(False)
-        if isinstance(own, str):
-            if self.has_residuals:
-                boundary.warn_of_checkpoint(own)
-            elif not owner.is_closed:
-                owner.warn_of_checkpoint(own)
-            return []
-        if not (self.has_residuals and owner.is_replicated and replicas.has_residuals(own)):
-            return [own]
-        states, missing = replicas.fetch(handle, own, self.is_exact)
-        if missing:
-            boundary.warn_of_checkpoint(missing, "the residuals of the other ranks")
-        elif len(states) > 1:
-            self.on_fetched(len(own["exchange"][""]) * (owner.size - 1))
-        return states
+        if reason := self._obstacle(handle, progress):
+            return self._without(reason)
+        if self._last is not None and not self._obstacle(handle, self._last[0]):
+            return self._last[1]
+        return self._read(handle, fetches)
+
+    def _without(self, reason: str) -> list[State]:
+        """Warns that a checkpoint is being saved without this model's state, and returns none."""
+        if self.has_residuals:
+            boundary.warn_of_checkpoint(reason)
+        elif not self.owner.is_closed:
+            self.owner.warn_of_checkpoint(reason)
+        return []
+
+    def _read(self, handle: Any, fetches: bool) -> list[State]:
+        """Returns this rank's state. If it `fetches`, DDP's rank 0 adds the other ranks'."""
+
+        def read() -> list[State] | str:
+            """Returns the states, or why there are none."""
+            if isinstance(own := self.owner.save(False), str):
+                return own
+            if not (fetches and self.owner.is_replicated and replicas.has_residuals(own)):
+                return [own]
+            size = len(own["exchange"][""])
+            own = replicas.without_residuals(own)  # The fetch brings them again.
+            states, missing = replicas.fetch(handle, own, self.is_exact)
+            if missing:
+                boundary.warn_of_checkpoint(missing, "the residuals of the other ranks")
+            elif len(states) > 1:
+                self.on_fetched(size * (self.owner.size - 1))
+            return states
+
+        found = handle._boundary.read(handle._source, read) if self.has_residuals else read()
+        return self._without(found) if isinstance(found, str) else found
 
     def _take_loaded(self) -> list[State] | None:
         """Removes and returns the Tersum states that an optimizer has loaded for this model.
@@ -198,6 +251,8 @@ class Carrier:
         loaded, own, whole, moments, with_residuals = zip(*found, strict=True)
         if not any(loaded):
             return []
+        if len(set(moments) - {None}) > 1:
+            return _DIFFERENT_STEPS
         if owner.is_replicated and any(with_residuals):
             chosen, missing = replicas.hand_out(_groups.backend_of(owner.group), states or [])
             if missing and owner.is_first and self.has_residuals:
@@ -205,7 +260,7 @@ class Carrier:
             return chosen
         if all(map(any, zip(own, whole, strict=True))):
             if len(set(moments)) > 1:
-                return "a signal has made the ranks save in different steps"
+                return _DIFFERENT_STEPS
             return states or []
         if whole[0] and owner.is_replicated:
             shared: list[State] = replicas.broadcast(_groups.backend_of(owner.group), states, 0)
@@ -224,8 +279,19 @@ class Carrier:
         if isinstance(chosen, str):
             self.owner.resume_without(chosen)
         elif chosen:
-            self.owner.load(chosen)
+            self._load_what_fits(chosen)
         self.owner.complete_load()
+
+    def _load_what_fits(self, states: list[State]) -> None:
+        """Loads `states`, unless they are of other ranks and cannot be resharded. Collective."""
+        require_known_format(states[0])
+        try:
+            self.owner.load(states)
+        except ValueError as error:
+            if states[0]["size"] == self.owner.size or self.owner.is_replicated:
+                raise
+            self.owner.handle._source.reset()
+            self.owner.resume_without(str(error))
 
     def _restorer(self) -> Callable[[bool], None] | None:
         """Returns what restores the state that this rank has loaded, for the step's vote on it.
@@ -240,17 +306,15 @@ class Carrier:
             return None
         return functools.partial(self._restore, loaded)
 
-    def before_forward(self, thread: int) -> None:
+    def before_forward(self) -> None:
         """Notes a forward pass with gradients. The first call restores what has been loaded.
 
         That call is collective. Later loads wait for the vote of the next exchange, but sync() has
         none. Only the launcher calls it.
-
-        thread: The id of the thread that runs the forward pass.
         """
         if self in _carriers and (self._has_sync or not self._has_begun):
             loaded = self._take_loaded()
             if loaded is not None or not self._has_begun:
                 self._restore(loaded)
-        self.thread, self._has_begun = thread, True
+        self._has_begun = True
         self._forwards += 1

@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import threading
 import weakref
 from collections.abc import Callable
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from ... import _optimizers, _patches
 from .. import _groups, _interruptions
 from .._gradients import boundary
-from .._gradients.forward import Hook, weakly
 from .._gradients.reducer import Reducer
 from . import carrier, entry, replicas
-from .entry import State
-
-FORMAT = 2  # the version of a rank's state; version 1 always had the exchanges' bytes
-
-
-def require_known_format(state: State) -> None:
-    """Raises ValueError if a newer Tersum has saved this state in a newer format."""
-    if state["format"] > FORMAT:
-        raise ValueError("this checkpoint was saved by a newer Tersum: update Tersum")
+from .entry import FORMAT, State, require_known_format
 
 
 class Residuals:
@@ -55,8 +44,9 @@ class Residuals:
         undo.callback(_patches.SAVED_OPTIMIZER.add(_own(carrier.on_save)))
         if self.is_replicated:
             undo.callback(_patches.EXIT_STATUS.add(_own(replicas.note_exit)))
-        hook = Hook(torch.compiler.disable(weakly(self._before_forward)))
-        undo.callback(hook.remover(model.register_forward_pre_hook(hook)))
+        for patch, listener in carrier.DISTRIBUTED_LISTENERS.items():
+            if patch.can_be_imported:
+                undo.callback(patch.add(_own(listener)))
 
     @property
     def handle(self) -> Any:
@@ -67,11 +57,6 @@ class Residuals:
         """Ends the saving, and lets go of the model's parameters."""
         self.is_closed, self._carrier = True, None
 
-    def _before_forward(self, *_: Any) -> None:
-        """Notes which thread trains."""
-        if self._carrier is not None and torch.is_grad_enabled():
-            self._carrier.thread = threading.get_native_id()
-
     def all_gather(self, value: Any) -> list[Any]:
         """Returns the JSON `value` of each of the model's ranks. Collective."""
         return _groups.gather(self.handle._backends, value)
@@ -81,9 +66,9 @@ class Residuals:
         reducer = self.handle
         head = {"format": FORMAT, "rank": self.rank, "size": self.size, "sync": ""}
         if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
-            head["moment"] = reducer.step
-        obstacle = reducer._boundary.obstacle(reducer._source)
-        return boundary.attempt(lambda: {**head, **reducer._save_own()}, obstacle)
+            head["moment"] = reducer.step - reducer._boundary.unapplied(reducer._source)
+        saved: State | str = reducer._boundary.read(reducer._source, reducer._save_own)
+        return saved if isinstance(saved, str) else {**head, **saved}
 
     def load(self, states: list[State]) -> None:
         """Restores this rank's result of save(), or those of all ranks. Call it on all ranks."""
@@ -109,6 +94,6 @@ class Residuals:
             boundary.warn_of_resume(reason)
 
 
-def _own(listener: Callable[..., None]) -> Callable[..., None]:
+def _own(listener: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a listener of its own for one Reducer, which torch.compile() does not trace."""
     return _patches.uncompiled(lambda *arguments, **named: listener(*arguments, **named))

@@ -1,132 +1,81 @@
-"""Writes and reads Tersum's entry in optimizer.state_dict(), which every training script saves.
+"""Adds Tersum's entry to optimizer.state_dict(), and keeps a loaded one for its models.
 
-The entry is filled only when that state is pickled or copied, because scripts also call
-state_dict() in every step to read the learning rate. It maps the index of a model's first parameter
-to a list of states. PyTorch ignores the extra key, so the checkpoint also loads without Tersum.
-
-PyTorch keeps only the extra keys of a parameter group, and a script may load its optimizer before
-Tersum sees it. So the first group refers to the same residuals, which a file holds only once.
+The entry maps the index of a model's first parameter to a list of states.
 """
 
 from __future__ import annotations
 
-import collections
-import copy
 import traceback
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
-from ... import _optimizers
+from ... import _optimizers, _placeholders
+from ..._placeholders import KEY, Contents, Saver, States, giving, is_placeholder
 from .._gradients.rollback import steps_of
 from .._wrappers import parameters_of
 
-State = dict[str, Any]
+State = _placeholders.State
 
-KEY = "tersum"
-# Plain PyTorch passes a group's key on to later checkpoints. This count then shows that it is old.
-_STEPS = "optimizer_steps"
+FORMAT = 2  # the version of a rank's state; version 1 always had the exchanges' bytes
 
 # This holds the states from load_state_dict() until each model's first step takes its own. The key
 # is a parameter of the model, since the program may replace the optimizer first.
-loaded: dict[torch.Tensor, list[State]] = {}
+loaded: dict[Tensor, list[State]] = {}
 # These parameters' optimizer has loaded a state since their last step, with our key or not.
-reloaded: set[torch.Tensor] = set()
+reloaded: set[Tensor] = set()
 lost_keys: list[bool] = []  # not empty once a state has been loaded in a way that drops our key
 _watches: list[weakref.ref[Optimizer]] = []
 
 
-def _reduced(items: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Returns a result of __reduce_ex__() that loads as an OrderedDict, without Tersum."""
-    return collections.OrderedDict, (), None, None, iter(items.items())
+def require_known_format(state: State) -> None:
+    """Raises ValueError if a newer Tersum has saved this state in a newer format."""
+    if state["format"] > FORMAT:
+        raise ValueError("this checkpoint was saved by a newer Tersum: update Tersum")
 
 
-class _Entry(dict[str, Any]):
-    """A placeholder in optimizer.state_dict() that becomes Tersum's states when pickled or copied.
-
-    Until then it is empty, so that torch.distributed.checkpoint neither saves nor expects it.
-    """
-
-    savers: Mapping[str, Callable[[], list[State]]] = {}
-    written: dict[str, list[State]] | None = None  # until the _GroupEntry has been written too
-
-    def states(self) -> dict[str, list[State]]:
-        """Fetches each model's states, which may block."""
-        return {key: save() for key, save in self.savers.items()}
-
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        """Pickles the states."""
-        self.written = self.states()
-        return _reduced(self.written)
-
-
-class _GroupEntry(dict[str, Any]):
-    """A placeholder in the first parameter group that repeats what the _Entry has just become.
-
-    It stays empty if only the groups are copied, as load_state_dict() does.
-    """
-
-    entry = _Entry()
-    steps: Callable[[], int] = int
-    is_whole = False  # A file without the _Entry is still of use, since all ranks have one model.
-
-    def _items(self, may_fetch: bool) -> dict[str, Any]:
-        """Returns what this placeholder becomes."""
-        states, self.entry.written = self.entry.written, None
-        if states is None and may_fetch:
-            states = self.entry.states()
-        return {**states, _STEPS: self.steps()} if states else {}
-
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        """Pickles references to the states."""
-        return _reduced(self._items(self.is_whole))
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        """Returns references to the copies of the states."""
-        return copy.deepcopy(collections.OrderedDict(self._items(False)), memo)
+def all_parameters_of(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    """Returns the parameters to whose indices the keys of an entry refer."""
+    return [one for optimizer in optimizers for one in parameters_of(optimizer)]
 
 
 def add(
     state: dict[str, Any],
-    optimizer: Optimizer,
-    savers: Mapping[str, Callable[[], list[State]]],
+    optimizers: Sequence[Optimizer],
+    savers: Mapping[str, Saver],
     has_residuals: bool,
     is_whole: bool,
 ) -> None:
-    """Adds the placeholders to `state`, the result of optimizer.state_dict(), if they are needed.
+    """Adds the Placeholder to `state`, the state of these optimizers, if it is needed.
 
     savers: By key, what returns a model's states. States that were loaded and are still waiting for
         their model take their place.
-    has_residuals: Whether the first parameter group must refer to the states.
-    is_whole: Whether all of these models are replicas.
+    has_residuals, is_whole: As in Contents.
     """
-    indexed = enumerate(parameters_of(optimizer) if loaded else ())
+    indexed = enumerate(all_parameters_of(optimizers) if loaded else ())
     waiting = {str(index): loaded[one] for index, one in indexed if one in loaded}
-    entry = _Entry()
-    entry.savers = {**savers, **{key: states.copy for key, states in waiting.items()}}
-    if not entry.savers:
+    savers = {**savers, **{key: giving(states) for key, states in waiting.items()}}
+    if not savers:
         return
-    state[KEY] = entry
-    if has_residuals or any("exchange" in one for states in waiting.values() for one in states):
-        reference = weakref.ref(optimizer)
-        second = state["param_groups"][0][KEY] = _GroupEntry()
-        second.entry, second.is_whole = entry, is_whole
-        second.steps = lambda: steps_of(filter(None, [reference()]))
-        for key in [one for one in state if one != KEY]:  # The _Entry must be written first.
-            state[key] = state.pop(key)
+    has_residuals |= any("exchange" in one for states in waiting.values() for one in states)
+    first = weakref.ref(optimizers[0])
+    contents = Contents(savers, lambda: steps_of(filter(None, [first()])), has_residuals, is_whole)
+    _placeholders.add(state, contents)
 
 
-def _states_in(state_dict: Mapping[str, Any], optimizer: Optimizer) -> Any:
-    """Returns Tersum's entry in a state that `optimizer` has loaded, or None."""
-    if KEY in state_dict:
-        return state_dict[KEY]
-    second = state_dict["param_groups"][0].get(KEY)
-    if isinstance(second, _GroupEntry):
-        return None
-    return second if second and second.get(_STEPS) == steps_of([optimizer]) else None
+def keep(optimizers: Sequence[Optimizer], saved: States) -> None:
+    """Notes that these optimizers have loaded a state, and keeps `saved` for their next step."""
+    for index, parameter in enumerate(all_parameters_of(optimizers)):
+        reloaded.add(parameter)
+        loaded.pop(parameter, None)
+        if str(index) in saved:
+            loaded[parameter] = saved[str(index)]
+    for optimizer in optimizers:
+        _optimizers.note(optimizer)  # A copy of an optimizer is not known yet.
+    forget_with_optimizers()
 
 
 def on_load(_: None, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> None:
@@ -135,20 +84,22 @@ def on_load(_: None, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> Non
     It also notes a load that has no such part. It ignores a state whose placeholder was never
     pickled or copied, and one that has neither Tersum's key nor any per-parameter state.
     """
-    saved = _states_in(state_dict, optimizer)
+    saved = _placeholders.states_in(state_dict, lambda: steps_of([optimizer]))
     drop_from_groups(optimizer)
-    if isinstance(saved, _Entry) or (saved is None and not state_dict.get("state")):
+    if is_placeholder(saved) or (saved is None and not state_dict.get("state")):
         return
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     if any(name.startswith("torch.distributed.checkpoint") for name in callers):
         lost_keys[:] = [True]
-    for index, parameter in enumerate(parameters_of(optimizer)):
-        reloaded.add(parameter)
-        loaded.pop(parameter, None)
-        if saved and str(index) in saved:
-            loaded[parameter] = saved[str(index)]
-    _optimizers.note(optimizer)  # A copy of an optimizer is not known yet.
-    forget_with_optimizers()
+    keep([optimizer], saved or {})
+
+
+def on_set_state(optimizers: Sequence[Optimizer], saved: States | None) -> None:
+    """Keeps what set_state_dict() has loaded. None stands for the present residuals, which stay."""
+    if saved is None:
+        take(all_parameters_of(optimizers))
+    else:
+        keep(optimizers, saved)
 
 
 def adopt(optimizer: Optimizer) -> None:
@@ -167,7 +118,7 @@ def drop_from_groups(optimizer: Optimizer) -> None:
         group.pop(KEY, None)
 
 
-def take(parameters: Iterable[torch.Tensor]) -> tuple[list[list[State]], bool]:
+def take(parameters: Iterable[Tensor]) -> tuple[list[list[State]], bool]:
     """Forgets what was loaded for these parameters. Returns its states, and whether there was any.
 
     So a load counts once, and a later wrapper of these parameters does not resume a second time.

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import multiprocessing
+import os
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -24,6 +27,19 @@ def note_exit(status: object = None) -> None:
         _fetch.hurry(_SIGNAL_LINGER)
     elif status:
         _fetch.hurry(0)
+
+
+def has_started_others(all_gather: Callable[[Any], list[Any]]) -> bool:
+    """Returns whether this is rank 0, and another rank's process is its child. Collective."""
+    starter = multiprocessing.parent_process()  # It may have used a fork server.
+    first, *others = all_gather([os.getpid(), os.getppid(), starter and starter.pid])
+    return first[0] == os.getpid() and any(first[0] in one[1:] for one in others)
+
+
+def end_fetching() -> None:
+    """Tells the other ranks that this one will fetch no more. It does not block."""
+    _fetch.hurry(0)
+    _fetch.finish()
 
 
 def to_bytes(value: Any) -> Tensor:
@@ -52,7 +68,12 @@ def has_residuals(state: State) -> bool:
     return len(state.get("exchange", {}).get("", ())) > 0
 
 
-def _with_residuals(state: State, saved: bytearray) -> State:
+def without_residuals(state: State) -> State:
+    """Returns what the states of all ranks have in common."""
+    return {**state, "exchange": {**state["exchange"], "": None}}
+
+
+def _with_residuals(state: State, saved: memoryview) -> State:
     """Returns a copy of `state` with other residuals, and the rank and size that these name."""
     residuals = torch.frombuffer(saved, dtype=torch.uint8)
     rank, size = about(residuals)[:2]
@@ -101,6 +122,6 @@ def hand_out(backend: _groups.Backend, states: list[State]) -> tuple[list[State]
     states = list(filter(has_residuals, states))
     read = [bytes_of(one["exchange"][""]) for one in states]
     saved, holder, missing = _fetch.hand_out(backend.communicator, read)
-    common = [{**one, "exchange": {**one["exchange"], "": None}} for one in states[:1]]
+    common = list(map(without_residuals, states[:1]))
     (first,) = broadcast(backend, common, holder)
     return [_with_residuals(first, one) for one in saved], missing

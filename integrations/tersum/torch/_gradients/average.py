@@ -17,6 +17,7 @@ from .._errors import translated
 from .._wrappers import parameters_of
 from .clipping import Norms
 from .exchange import Declared, Exchange
+from .turns import changes_state
 
 
 class Part(NamedTuple):
@@ -160,6 +161,7 @@ class DdpAverager:
         taken = self.exchange.kept.with_velocity() if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
+    @changes_state
     def reset(self, gives_up_momentum: bool) -> None:
         """Drops residuals and momentum buffers, and restarts the exchange's step count. Collective.
 
@@ -223,12 +225,13 @@ class DdpAverager:
 
     @translated()
     def save(self) -> tuple[Tensor, dict[str, Tensor]]:
-        """Waits for gradients in flight, and returns CPU copies of the state for a checkpoint.
+        """Returns CPU copies of the state for a checkpoint. It waits for a step that it includes.
 
         These are this rank's serialized residuals, and the velocities (momentum buffers) by
         parameter name, which are equal on all ranks.
         """
-        self.wait()
+        if not self.exchange.kept.holds_step:
+            self.wait()
         velocities = velocities_of(self.exchange.kept)
         return self.exchange.save(), {name: one.reshape(-1) for name, one in velocities.items()}
 

@@ -1,23 +1,26 @@
-"""Decides whether a model's compression state can be saved now, without another rank's help.
+"""Reads a model's compression state as it was at the last applied update, without other ranks.
 
-That is so between steps. Inside a step some residuals are new and others old, and waiting for the
-rest needs ranks that may never come. Such a checkpoint is saved without residuals.
+An exchange keeps that state until its next pass begins. If nothing tells which passes were applied,
+the state can be read only between steps, and other checkpoints are saved without residuals.
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 from torch.nn import Module
 
 from ... import _torch_private
+from ..._library import Error
 from ..._output import Log
 from .. import _interruptions
 from . import state as _state
+from . import turns
 from .scales import Scales
 
 _Saved = TypeVar("_Saved")
@@ -26,6 +29,11 @@ _SAMPLES = 8  # the number of parameters whose versions show an optimizer step
 SIGNAL = (
     "a signal has interrupted the training step. To avoid that, only set a flag in the signal's "
     "handler, and save between steps"
+)
+_BUSY = "another thread is changing them, or waits for other ranks to do so"
+_INEXACT = (
+    "tersum: this checkpoint's residuals include backward passes that no optimizer step has "
+    "applied, so a resume is not exact. To avoid that, save right after an optimizer step"
 )
 
 log = Log()
@@ -41,6 +49,8 @@ class Boundary:
         self._versions, self._steps = self._read_versions(), 0
         self._likes: list[_state.Likes] = []  # the sizes of the last whole state
         self.has_seen_update = False  # an optimizer may write through .data, which shows nothing
+        self._is_reading = False
+        self.is_followed: Callable[[], bool | None] = bool  # whether applied passes are known
 
     def _read_versions(self) -> list[int]:
         """Returns the version counters of the watched parameters."""
@@ -57,9 +67,65 @@ class Boundary:
             return int(source.steps - applied)
         return source.steps - self._steps if self._read_versions() == self._versions else 0
 
+    def progress(self, source: Any) -> tuple[int, list[int]]:
+        """Returns what has_continued() compares."""
+        return source.steps, self._read_versions()
+
+    def has_continued(self, source: Any, progress: tuple[int, list[int]]) -> bool:
+        """Returns whether another pass may have been applied since a call of progress()."""
+        steps, versions = self.progress(source)
+        return steps != progress[0] and (versions != progress[1] or not self.has_seen_update)
+
+    def unapplied_passes(self, source: Any) -> int:
+        """Returns how many exchanged passes are known to await an update. Call it in read()."""
+        exchanges = [one.kept for one in source.exchanges() if one.is_stateful]
+        waiting = (one for one in exchanges if one.unapplied)
+        return max(
+            (one.unapplied for one in waiting if one.holds_step or one.is_unapplied()), default=0
+        )
+
     def obstacle(self, source: Any) -> str:
         """Returns why the Source's state cannot be saved now, or "" if it can."""
-        return obstacle(source, lambda: self.unapplied(source))
+        has_deferred = getattr(source, "_overlap", None) and _interruptions.is_urgent()
+        if has_deferred or not self.is_followed():
+            return obstacle(source, lambda: self.unapplied(source))
+        return SIGNAL * _interruptions.is_inside_update(turns.__name__)
+
+    @contextlib.contextmanager
+    def _holding(self, source: Any) -> Iterator[None]:
+        """Returns a context in which saves leave out the passes that no update has applied."""
+        held, is_exact = [], True
+        for one in (one for one in source.exchanges() if one.is_stateful):
+            kept = one.kept
+            if one.is_half_submitted or (kept.unapplied and kept.is_unapplied()):
+                held.append(kept)
+                is_exact &= kept.unapplied <= 1 and (kept.is_open or one.is_half_submitted)
+        try:
+            self._is_reading = True
+            for kept in held:
+                kept.holds_step = True
+            yield
+        finally:
+            self._is_reading = False
+            for kept in held:
+                kept.holds_step = False
+        if not is_exact:
+            log.warning(_INEXACT)
+
+    def read(self, source: Any, save: Callable[[], _Saved]) -> _Saved | str:
+        """Returns what save() reads of the Source's last applied update, or why it cannot."""
+
+        def when_held() -> _Saved | str:
+            """Keeps the training where it is, and calls save()."""
+            with turns.saving() as is_quiet:
+                if is_quiet and self._is_reading:
+                    return save()
+                if reason := self.obstacle(source) if is_quiet else _BUSY:
+                    return reason
+                with self._holding(source):
+                    return save()
+
+        return attempt(when_held, "")
 
     def state_dict(
         self, source: Any, scales: Scales | None, step: int, has_state: bool, all_ranks: bool
@@ -80,13 +146,13 @@ class Boundary:
 
         def save() -> tuple[_state.Parts, _state.Parts]:
             """Returns this rank's state and the velocities, and remembers their sizes."""
-            if scales is not None:
+            if scales is not None and not self.unapplied_passes(source):
                 scales.follow(with_clipping=False)  # applied after loading, as under the launcher
             saved: tuple[_state.Parts, _state.Parts] = source.save()
             self._likes = _state.likes_of(saved)
             return saved
 
-        saved = attempt(save, self.obstacle(source) if has_state else obstacle(source, int))
+        saved = self.read(source, save) if has_state else attempt(save, obstacle(source, int))
         if not isinstance(saved, str):
             return _state.save(source, saved, all_ranks)
         if has_state:
@@ -142,14 +208,15 @@ def obstacle(source: Any, unapplied: Callable[[], int]) -> str:
 def attempt(save: Callable[[], _Saved], reason: str) -> _Saved | str:
     """Returns the result of save(), or a reason if there is none.
 
-    That is `reason` unless it is empty, or else the error of an exchange that has lost a rank.
+    That is `reason` unless it is empty, or else the error, such as a lost rank or a lack of memory.
     """
     try:
         return reason or save()
-    except (dist.DistError, TimeoutError) as error:
-        if isinstance(error, ValueError):  # the program's mistake, and no rank's
+    except (RuntimeError, Error, MemoryError, OSError) as error:
+        # A ValueError is the program's mistake.
+        if isinstance(error, ValueError) or _interruptions.is_from_signal(error):
             raise
-        return str(error)
+        return str(error) or "this rank lacks the memory for a copy"
 
 
 def warn_of_checkpoint(reason: str, what: str = "the residuals of compression") -> None:

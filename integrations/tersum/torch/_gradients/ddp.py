@@ -455,14 +455,14 @@ class DdpSource:
             self._tap.stop_watching()
 
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Waits for all averages, and returns this rank's state and the velocities, by name.
+        """Returns this rank's state and the velocities, by name.
 
         The state has uint8 tensors, with the residuals under "". Velocities are momentum buffers.
         """
         saved, velocities = self._average.save()
         parts, has_given_up = {"": saved}, self._average.has_given_up_momentum
         is_held = self._average.exchange.kept.holds_step
-        if has_given_up or (self._has_seen_accumulation() and not is_held):
+        if has_given_up or (not is_held and self._has_seen_accumulation()):
             parts[_ACCUMULATES] = torch.tensor([has_given_up], dtype=torch.uint8, device="cpu")
         return parts, velocities
 

@@ -29,6 +29,7 @@ from .._budget import USUAL, Budget
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
 from .rules import Choice, for_gradients
+from .turns import changes_state
 
 
 class Declared(NamedTuple):
@@ -260,6 +261,7 @@ class Exchange:
         if self._next_step is not None and self._kept.gradients:
             self._kept.set_step(self._next_step)
 
+    @changes_state
     @translated()
     def plan(self, gradients: list[Declared], sums: bool = False, momentum: float = 0.0) -> None:
         """Declares the gradients that submit() will get. Call it between steps.
@@ -335,6 +337,7 @@ class Exchange:
         """Returns the momentum that each gradient's compressor applies, by gradient name."""
         return self._kept.momenta()
 
+    @changes_state
     def submit(self, indices: Sequence[int], gradients: Sequence[Tensor]) -> Pending:
         """Starts to reduce `gradients` in place, and returns a handle to wait on.
 
@@ -415,7 +418,7 @@ class Exchange:
         if not self._kept.gradients:
             return torch.empty(0, dtype=torch.uint8, device="cpu")
         self._apply_next_step()
-        return torch.frombuffer(self._kept.save(), dtype=torch.uint8).clone()
+        return torch.frombuffer(self._kept.save(), dtype=torch.uint8)
 
     @translated()
     def offer_state(self) -> None:

@@ -27,6 +27,7 @@ from .forward import Hook, weakly
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
 from .state import Source
+from .turns import changes_state
 
 
 class Reducer:
@@ -111,8 +112,8 @@ class Reducer:
         """Returns the compression state, such as residuals, for a checkpoint.
 
         Call it on all ranks, between steps. Each rank has a different state, so save those of all
-        ranks, as torch.distributed.checkpoint does. Inside a step, as in a signal handler, it warns
-        and returns a state without residuals.
+        ranks, as torch.distributed.checkpoint does. Inside a step it returns the state of the last
+        applied update, or warns and returns one without residuals.
 
         all_ranks: If True, every rank gets the state of all ranks, so that one file is enough.
 
@@ -126,6 +127,7 @@ class Reducer:
         """
         return self._state_dict(all_ranks, has_fixed_keys=True)
 
+    @changes_state
     def load_state_dict(self, state: Any) -> None:
         """Restores what state_dict() returned, matching parameters by name.
 
@@ -145,6 +147,8 @@ class Reducer:
         if (step := _state.step_if_lacking(state, ranks)) is None:
             clipping = _state.load(source, state)
             self._after_load({} if clipping is None else state_of(clipping))
+            step = _state.highest_if_different(self._first_step, ranks * self._is_stateful)
+        if step is None:
             return
         if self._is_stateful:
             source.reset()
@@ -268,14 +272,14 @@ class Reducer:
         return state
 
     def _save_own(self) -> dict[str, Any]:
-        """Returns this rank's state for a framework's checkpoint, without communication.
-
-        Unlike state_dict(), it changes nothing.
-        """
+        """Returns this rank's state for a framework's checkpoint. It changes nothing."""
         parts, velocities = self._open_source().save()
         scales = self._scales and self._scales.save()
+        if scales and self._boundary.unapplied_passes(self._source):
+            scales["due"] = 1.0  # The clipping of a pass that is left out does not count.
         return {"exchange": parts, "velocities": velocities, "scales": scales}
 
+    @changes_state
     def _load_own(self, states: Sequence[dict[str, Any]]) -> None:
         """Restores the state from a framework's checkpoint. Call it on all ranks.
 
@@ -353,6 +357,7 @@ class Reducer:
         source: Any = self._source
         self._cleared = cleared.watch(model, source, self._backends, optimizers)
         if self._cleared is not None:
+            self._boundary.is_followed = weakly(self._cleared.follows_updates)
             self._undo.callback(weakly(self._cleared.close))
             if is_fsdp1(model):
                 source.note_rewrite = weakly(self._cleared.note_rewrite)
@@ -437,10 +442,13 @@ class Reducer:
         self._is_uneven = _torch_private.may_run_out_of_inputs(self._model())
         if self._scales is not None:
             self._versions = {one: _torch_private.version_of(one) for one in self._trained}
+        if self._cleared is not None:
+            self._cleared.wait_for_rank_0()
         self._follow_loads()
         self._undo_cleared()
         return self._follow_scales()
 
+    @changes_state
     def _undo_cleared(self) -> None:
         """Undoes the passes that were cleared, or drops the state in a doubt. Collective."""
         if self._cleared is None:
@@ -452,6 +460,7 @@ class Reducer:
             if self._scales is not None:
                 self._scales.forget_passes(passes)
 
+    @changes_state
     def _follow_loads(self) -> None:
         """Restores a loaded state, or drops the residuals after a rollback. Collective."""
         self._before_change()

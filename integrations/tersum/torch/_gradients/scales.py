@@ -10,6 +10,7 @@ from torch import Tensor
 
 from .._groups import Backend
 from .clipping import Clipping, Norms
+from .turns import changes_state
 
 # Measuring norms reads the gradients twice, so it stops after this long without clipping:
 _MAX_UNCLIPPED = 64  # backward passes
@@ -100,6 +101,7 @@ class Scales:
         """Whether the program has clipped, so that a checkpoint needs the clipping history."""
         return self._has_clipped
 
+    @changes_state
     def follow(self, with_clipping: bool = True) -> None:
         """Reports the loss scale, if that is new. Call it on all ranks, between backward passes.
 

@@ -146,6 +146,12 @@ def step_if_lacking(state: Any, backends: Sequence[_groups.Backend]) -> int | No
     return None if most < 0 else int(most)
 
 
+def highest_if_different(step: int, backends: Sequence[_groups.Backend]) -> int | None:
+    """Returns the highest `step` of all ranks, or None if all have the same. Collective."""
+    steps = _groups.gather(list(backends), step)
+    return max(steps) if len(set(steps)) > 1 else None
+
+
 def save(source: Any, saved: tuple[Parts, Parts], all_ranks: bool) -> dict[str, Any]:
     """Returns a state dict for load(), given `saved`, the result of the Source's own save().
 

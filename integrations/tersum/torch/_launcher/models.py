@@ -15,7 +15,7 @@ from .._attach.kinds import KINDS, Listeners, kind_of
 from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
 from .._attach.states import Event, State
-from .._checkpoints import entry
+from .._checkpoints import carrier, entry
 from .site._tersum_imports import after_import
 
 
@@ -131,6 +131,9 @@ def watch() -> None:
         for patches in kind.patches(on, launched), kind.gather_patches(_before_gather):
             for patch, listener in patches.items():
                 listen(patch, listener, kind.package, patch in kind.optional_patches)
+    if launched.options.sync or launched.options.choice.can_keep_state:
+        for patch, listener in carrier.DISTRIBUTED_LISTENERS.items():
+            listen(patch, listener, is_optional=True)
     # Only residuals follow a loss scale. In scaler.scale(model(x)), Python looks scale() up before
     # the model is taken over.
     if not launched.options.sync and launched.options.choice.can_keep_state:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import gc
-import threading
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -185,7 +184,7 @@ def start(policy: Policy, model: Any) -> None:
         if ranks := _marks.without_launcher(attachment.groups):  # They would have no Carrier.
             raise _marks.NoLauncherError.of(ranks)
         actions.carriers[model] = residuals.carrier_of(attachment)
-        actions.carriers[model].before_forward(record.thread or threading.get_native_id())
+        actions.carriers[model].before_forward()
     attachment.complete_load()
     if not policy.options.sync:
         attachment.handle._before_forward()
@@ -196,7 +195,7 @@ def follow_pass(model: Any, policy: Policy) -> None:
     if record_of(model).state is State.TAKEN:
         boundary.cross()
         if model in actions.carriers:
-            actions.carriers[model].before_forward(threading.get_native_id())
+            actions.carriers[model].before_forward()
     elif policy.chooses and residuals.has_loaded():
         residuals.release(model)  # or later checkpoints would pass that state on
     ending.before_pass(model)

@@ -6,10 +6,12 @@ the vote.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from .... import _torch_private
@@ -35,6 +37,9 @@ class Passes(LoopWatch):
         super().__init__(parts, optimizers, is_first=not any(one.rank() for one in backends))
         self._source, self._backends = parts.source, backends
         self._last_vote: tuple[Any, Tensor] | None = None  # one for which some rank did not wait
+        self.is_fetched = False  # Rank 0 may fetch the other ranks' state at any time.
+        self._release: _groups.Pending | None = None  # It ends when rank 0 has applied the pass.
+        self._has_pass = False
         self._never_raises = _agreement.is_called_by_launcher()
 
     def _reduce(self, table: Tensor) -> Tensor | None:
@@ -49,6 +54,33 @@ class Passes(LoopWatch):
             if self._parts.is_replicated and hurries(table):
                 self._last_vote = work, result
         return None if hurries(table) else table
+
+    def _start_release(self) -> _groups.Pending:
+        """Starts the message by which rank 0 says that it no longer needs the earlier state."""
+        word = torch.zeros(1, dtype=torch.uint8, device="cpu")
+        return _groups.start(self._backends[0], "broadcast", word, 0)
+
+    def after_update(self, optimizer: Any, is_skipped: bool = False) -> None:
+        """Does what LoopWatch does. Once the pass is applied, rank 0 releases the other ranks."""
+        super().after_update(optimizer, is_skipped)
+        if self._has_pass and self._release is None and self.has_state and not self.may_undo:
+            model, overlap = self._source._model, self._source._overlap
+            with contextlib.suppress(ReferenceError, dist.DistError):  # The next pass reports it.
+                if overlap is None and not _torch_private.may_run_out_of_inputs(model):
+                    self._release = self._start_release()
+
+    def wait_for_rank_0(self) -> None:
+        """Keeps the state from before the last pass until rank 0 has applied that. Collective.
+
+        Rank 0 may save before its update, while the others run ahead. Its message has had the whole
+        forward pass to arrive. Without an update, the vote makes the ranks wait for each other.
+        """
+        release, self._release = self._release, None
+        if release is None and self._has_pass and self.has_state:
+            self._start_release()
+        elif release is not None and not self._is_first:
+            release.wait()
+        self._has_pass = self.is_fetched
 
     def _check_last_vote(self) -> None:
         """Raises Doubt if, by the last vote, replicas have cleared what others have applied."""

@@ -113,7 +113,6 @@ class ModuleParts(SourceParts):
             for module, parameters in zip(modules, self.parameters, strict=True)
             for index, parameter in enumerate(parameters)
         }
-        self._held: dict[Any, Any] = {}  # what each stage kept beside its residuals at the mark
 
     def exchanges(self, part: int) -> list[KeptExchange]:
         """Returns the exchanges of the module's collectives."""
@@ -125,8 +124,7 @@ class ModuleParts(SourceParts):
         super().undo(ways, is_whole)
         for part, way in ways.items():
             for stage in self._stages[part]:
-                is_known = way is not Way.DROP and stage in self._held
-                stage._pending, stage._carried = self._held[stage] if is_known else ({}, {})
+                stage._pending, stage._carried = ({}, {}) if way is Way.DROP else stage.marked
 
     def begin_pass(
         self,
@@ -139,7 +137,7 @@ class ModuleParts(SourceParts):
         super().begin_pass(still_open, keeps_copy, measures, is_unapplied)
         for part, stages in enumerate(self._stages):
             for stage in () if part in still_open else stages:
-                self._held[stage] = dict(stage._pending), dict(stage._carried)
+                stage.marked = dict(stage._pending), dict(stage._carried)
 
     def _drop_state_of(self, part: int, scale: float) -> Owed:
         """Does what drop_state() does, for one part. No stage has a momentum."""

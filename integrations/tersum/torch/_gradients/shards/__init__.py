@@ -323,10 +323,11 @@ class Shards:
     def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Returns this rank's residuals and step numbers as uint8 tensors, and an empty dict.
 
-        The latter stands for momentum buffers, of which there are none. It first waits for
-        gradients in flight, and is collective if parameters have been unfrozen since compress().
+        The latter stands for momentum buffers, of which there are none. It waits for a step that
+        it includes, and is collective if parameters have been unfrozen since compress().
         """
-        parts = [stage.save() for stage in self._settled_stages()]
+        is_held = any(one.kept.holds_step for one in self.exchanges())
+        parts = [stage.save() for stage in (self.sums if is_held else self._settled_stages())]
         parts += [module.remainder.save() for module in self._modules]
         return {key: saved for part in parts for key, saved in part.items()}, {}
 

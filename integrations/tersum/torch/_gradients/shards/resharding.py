@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ...._names import present_names
-from ...._output import warn
+from ...._output import Log, warn
 from ... import _groups
 from ..._private_fsdp import ShardedUnit
 from ..exchange import about, residuals_in, warn_of_strays
@@ -73,6 +73,26 @@ def _has_same_mesh(state: Parts, name: str, unit: ShardedUnit, stages: list[Stag
     return True
 
 
+def _shard_shapes(unit: ShardedUnit, shards: int) -> list[tuple[int, ...]]:
+    """Returns the padded shape of each parameter's shard, on a mesh with so many shards."""
+    return [
+        (*shape[:cut], -(-shape[cut] // shards), *shape[cut + 1 :])
+        for shape, cut in zip(unit.shapes, unit.dimensions)
+    ]
+
+
+def _has_other_shapes(state: Parts, name: str, unit: ShardedUnit) -> bool:
+    """Returns whether the module's parameters had other sizes when one rank saved `state`."""
+    place = _place_in(state, name, unit)
+    sizes = list(map(math.prod, _shard_shapes(unit, place.shards if place else unit.shards)))
+    for keys in Keys(name, is_scatter=True), Keys(name, is_scatter=False):
+        if keys.layout in state and keys.pending() in state:
+            pairs = zip(sizes, keys.read_layout(state, unit))
+            if len(state[keys.pending()]) != 4 * sum(size for size, bits in pairs if bits & PACKED):
+                return True
+    return False
+
+
 class _SavedResiduals:
     """Adds up all ranks' saved residuals of one module into the gradient that they stand for."""
 
@@ -83,10 +103,7 @@ class _SavedResiduals:
         shards, replicas: The shape of the mesh on which they were saved.
         """
         self._name, self._unit, self._shards, self._replicas = name, unit, shards, replicas
-        self._shapes = [
-            (*shape[:cut], -(-shape[cut] // shards), *shape[cut + 1 :])
-            for shape, cut in zip(unit.shapes, unit.dimensions)
-        ]
+        self._shapes = _shard_shapes(unit, shards)
         self._sizes = [math.prod(shape) for shape in self._shapes]
         self.values = torch.zeros(shards, sum(self._sizes), dtype=torch.float32, device="cpu")
         self._columns = pieces(self.values, range(len(self._sizes)), self._sizes)
@@ -328,7 +345,16 @@ def load(
     """
     own = states[dist.get_rank() % len(states)]
     step = 0
-    if len(states) in (1, dist.get_world_size()) and _has_same_mesh(own, name, unit, stages):
+    if _has_other_shapes(own, name, unit):
+        if dist.get_rank() == 0:
+            reason = "its parameters have other shapes now"
+            Log().warning(
+                "tersum: the saved residuals of %s are dropped, because %s",
+                name or "the root module",
+                reason,
+            )
+        states = [{}]
+    elif len(states) in (1, dist.get_world_size()) and _has_same_mesh(own, name, unit, stages):
         if all(stage.fits(own) for stage in stages):
             remainder.restart({})
             for stage in stages:

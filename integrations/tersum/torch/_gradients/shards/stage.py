@@ -112,6 +112,7 @@ class Stage:
         # A parameter is in at most one of these two dicts.
         self._pending: dict[int, Tensor] = {}  # results that arrived when it had no gradient
         self._carried: dict[int, Tensor] = {}  # residuals of another mesh, for its next gradient
+        self.marked: tuple[dict[int, Tensor], dict[int, Tensor]] = {}, {}  # before the open passes
         self._unplaced: Tensor | None = None  # a state without a layout, saved for other parameters
         self._has_dropped_state = False
         self._repack(compressible_in(unit))
@@ -353,14 +354,16 @@ class Stage:
         layout = torch.zeros(len(self.unit.sizes), dtype=torch.uint8, device="cpu")
         layout[self._packed] += PACKED
         layout[list(self._alone)] += ALONE
-        layout[list(self._carried)] += CARRIED
+        is_held = any(one.kept.holds_step for one in self.exchanges())
+        results, carried = self.marked if is_held else (self._pending, self._carried)
+        layout[list(carried)] += CARRIED
         if self._is_numbered:
             self.set_step(self._first_step + self.steps)
         state = {self.keys.exchange(i): one.exchange.save() for i, one in self._alone.items()}
         state[self.keys.layout] = layout
         pending = torch.zeros(self._length(self._packed), dtype=torch.float32, device="cpu")
         places = pieces(pending, self._packed, self.unit.sizes)
-        for index, values in {**self._pending, **self._carried}.items():
+        for index, values in {**results, **carried}.items():
             if index in places:
                 places[index].copy_(values)
             else:
