@@ -224,6 +224,22 @@ def test_a_distributed_checkpoint_of_an_unchanged_script_is_whole(kind, tmp_path
     run(through_folders, kind, tmp_path, is_attached=True)
 
 
+def without_state(rank, folder):
+    trained = Run().train()
+    assert not [one for one in tt.patches() if "checkpoint" in one]
+    assert not trained.optimizer.state_dict().get("tersum")
+    dcp.save(trained.state(), checkpoint_id=folder)
+    assert "tersum" not in str(
+        list(dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
+    )
+    resumed_from(folder, "own", Run()).train()
+
+
+def test_an_unchanged_script_without_residuals_writes_a_plain_folder(tmp_path):
+    lean = {"TERSUM_COMPRESSOR": "preset:lean"}
+    run_ranks(attached, without_state, tmp_path, hosts="ab", backend=None, environment=lean)
+
+
 def saves_after_a_cleared_pass(rank):
     runs = Run().train(), Run().train()
     for one in runs:

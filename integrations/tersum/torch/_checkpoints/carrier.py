@@ -98,7 +98,8 @@ def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
     savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
     is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
-    entry.add(state, optimizers, savers, has_residuals, is_whole)
+    is_needed = any(one.has_residuals or one._has_sync for one in found.values())
+    entry.add(state, optimizers, savers, has_residuals, is_whole, is_needed)
 
 
 DISTRIBUTED_LISTENERS = distributed.listeners(add_entry, entry.on_set_state)

@@ -48,12 +48,14 @@ def add(
     savers: Mapping[str, Saver],
     has_residuals: bool,
     is_whole: bool,
+    is_needed: bool,
 ) -> None:
     """Adds the Placeholder to `state`, the state of these optimizers, if it is needed.
 
     savers: By key, what returns a model's states. States that were loaded and are still waiting for
         their model take their place.
     has_residuals, is_whole: As in Contents.
+    is_needed: Whether a model has more state than its step number.
     """
     indexed = enumerate(all_parameters_of(optimizers) if loaded else ())
     waiting = {str(index): loaded[one] for index, one in indexed if one in loaded}
@@ -63,7 +65,7 @@ def add(
     has_residuals |= any("exchange" in one for states in waiting.values() for one in states)
     first = weakref.ref(optimizers[0])
     contents = Contents(savers, lambda: steps_of(filter(None, [first()])), has_residuals, is_whole)
-    _placeholders.add(state, contents)
+    _placeholders.add(state, contents, is_needed)
 
 
 def keep(optimizers: Sequence[Optimizer], saved: States) -> None:
