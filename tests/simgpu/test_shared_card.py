@@ -121,7 +121,7 @@ def around_setups(before: Callable[[], Any], after: Callable[[int], Any]) -> Ite
 
         return call
 
-    names = "tersum_exchange_create", "tersum_delta_create"
+    names = "tersum_exchange_replan", "tersum_delta_create"
     functions = {name: wrapped(getattr(_library._functions, name)) for name in names}
     with mock.patch.multiple(_library._functions, **functions):
         yield

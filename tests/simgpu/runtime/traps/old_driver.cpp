@@ -150,6 +150,7 @@ constexpr Since kTable[] = {
     {"cudaMemcpyKind", kCuda12},
     {"cudaMemoryTypeDevice", kCuda12},
     {"cudaMemoryTypeManaged", kCuda12},
+    {"cudaMemoryTypeUnregistered", kCuda12},
     {"cudaPointerAttributes", kCuda12},
     {"cudaStreamCaptureMode", kCuda12},
     {"cudaStreamCaptureModeRelaxed", kCuda12},
