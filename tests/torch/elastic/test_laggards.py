@@ -85,14 +85,15 @@ def test_if_it_does_not_the_straggler_gets_the_state(job, tmp_path):
     assert len(run_straggling(job, tmp_path, "none", True)) == SAMPLES
 
 
-def joining(rank, folder, port, method):
+def joining(rank, folder, port, method, has_state=False):
     """The state takes a second on the link. Rank 1 comes when rank 0 has trained."""
     model, optimizer, schedule = make(rank.device, rank.rank)
     model.register_buffer("ballast", torch.full((1 << 20,), float(rank.rank), device=rank.device))
     if rank.rank == 1:
         wait_until((folder / "trained").exists)
     where = {"join" if rank.rank else "listen": f"127.0.0.1:{port}"}
-    job = tersum.torch.elastic(model, optimizer, **where)
+    count = nn.ParameterList([nn.Parameter(torch.zeros(()), requires_grad=False)])
+    job = tersum.torch.elastic(model, optimizer, state={"count": count} if has_state else {}, **where)
     loads = []
     model.register_load_state_dict_post_hook(lambda *_: loads.append(job.step))
     sync = method and tersum.torch.sync(model, optimizer, method)
@@ -109,8 +110,10 @@ def joining(rank, folder, port, method):
         loss_of(model, indices % SAMPLES).backward()
         optimizer.step()
         schedule.step()
+        count[0] += 1
         if (folder / "end").exists() and job.step >= int((folder / "end").read_text()):
             break
+    assert count[0] == job.step or not has_state
     if sync:
         sync.average()
     job.close()
@@ -126,6 +129,14 @@ def test_members_train_on_while_a_newcomer_gets_the_state(job, tmp_path, method)
     assert member[1:3] == newcomer[1:3]
     assert member[3][0] < newcomer[3][0]
     assert newcomer[4] == 1
+
+
+def test_under_sync_the_objects_of_a_newcomer_miss_no_step(job, tmp_path):
+    environment = {**PATIENT, "TERSUM_EMULATE": "32mbit,1ms"}
+    arguments = tmp_path, free_port(), "diloco:steps=2", True
+    member, newcomer = job(joining, *arguments, hosts="ab", backend=None, environment=environment)
+    assert torch.equal(member[0], newcomer[0])
+    assert member[3] == newcomer[3]
 
 
 def joining_with_scaler_and_average(rank, folder, port):
@@ -176,7 +187,7 @@ def test_a_newcomer_replays_a_scaler_and_an_averaged_model(job, tmp_path):
 
 
 def misuse(rank):
-    model, optimizer, _ = make(rank.device)
+    model, optimizer, schedule = make(rank.device)
     for wrong in [
         {"grace": -1},
         {"grace": float("nan")},
@@ -186,6 +197,13 @@ def misuse(rank):
     ]:
         with pytest.raises(ValueError, match=next(iter(wrong))):
             tersum.torch.elastic(model, optimizer, **wrong)
+    state = {"schedule": schedule, "average": nn.Linear(1, 1)}
+    job = tersum.torch.elastic(model, optimizer, state=state, grace=1)
+    with pytest.raises(ValueError, match=r"state\['average'\].*leave grace out"):
+        tersum.torch.sync(model, optimizer, "diloco:steps=2")
+    job.close()
+    job = tersum.torch.elastic(model, optimizer, state={"schedule": schedule}, grace=1)
+    tersum.torch.sync(model, optimizer, "diloco:steps=2").close()
 
 
 def test_wrong_options_are_refused(job):

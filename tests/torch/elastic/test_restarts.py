@@ -137,14 +137,52 @@ def with_fewer_members(host, method):
 
 
 @pytest.mark.on_gpus(only=["topk:ratio=0.2+ef21"])
-@pytest.mark.parametrize("method", ["topk:ratio=0.2+ef21", ROUNDS])
+@pytest.mark.parametrize("method", ["topk:ratio=0.2+ef21", ROUNDS, "sync local:steps=4,delay=2|qint+ef"])
 def test_other_members_train_on_the_rest_of_the_data(job, method):
     results = run(job, with_fewer_members, method, members=3, ranks=1)
     assert torch.equal(results[0][1], results[1][1])
     rest, trained = (sorted(sum((one[i] or [] for one in results), [])) for i in (0, 2))
     assert len(set(trained)) == len(trained)
-    # With sync() the other members' last local step is lost with their models.
-    assert set(rest) <= set(trained) and len(trained) - len(rest) == (4 if method == ROUNDS else 0)
+    assert rest == trained
+
+
+def by_columns(host, method, last, saved=None, members=3):
+    """Each step before STOP adds 3 to the column of its member. Returns weights and checkpoints."""
+    model = nn.Linear(3, 1, bias=False, device=host.device)
+    nn.init.zeros_(model.weight)
+    model.register_buffer("mask", torch.tensor([-torch.inf], device=host.device))
+    optimizer = torch.optim.SGD(model.parameters(), 3)
+    job = host.elastic(model, optimizer, min_ranks=members)
+    rounds = tt.sync(model, optimizer, method)
+    for part, state in zip((model, job), opened(saved) if saved else ()):
+        part.load_state_dict(state)
+    for number in job.steps(last):
+        optimizer.zero_grad()
+        (-model.weight[0, job.rank] * (number < STOP)).backward()
+        optimizer.step()
+    files = [through_a_file([model.state_dict(), job.state_dict(all)]) for all in (True, False)]
+    rounds.average()
+    job.close()
+    assert model.mask.item() == -torch.inf
+    return model.weight[0].tolist(), *files
+
+
+def with_local_steps(host, method):
+    right, _, _ = by_columns(host, method, STOP + 3)
+    _, whole, own = by_columns(host, method, STOP)
+    if host.index < 2:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            found, _, _ = by_columns(host, method, STOP + 3, whole, members=2)
+        assert found == pytest.approx(right) and len(set(right)) == 1
+    if host.index == 0:
+        with pytest.warns(UserWarning, match="without any steps that other members had made"):
+            by_columns(host, method, STOP + 1, own, members=1)
+
+
+@pytest.mark.parametrize("method", ["diloco:steps=6", "local:steps=8,delay=2"])
+def test_other_members_start_from_the_mean_of_the_saved_ones(job, method):
+    run(job, with_local_steps, method, members=3, ranks=1)
 
 
 def in_a_folder(host, folder):

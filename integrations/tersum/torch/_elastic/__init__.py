@@ -49,11 +49,11 @@ def elastic(
         load_state_dict().
     grace: a time in seconds. When half of the ranks have waited this long, a step or a sync round
         goes on without the others, whose gradients count later. With 0 it waits for all. It is not
-        available for members of several ranks. It does not apply to the last step of an epoch or
-        of job.steps(), nor to average() of sync().
+        available for members of several ranks, or for sync() with `state`. It does not apply to the
+        last step of an epoch or of job.steps(), nor to average() of sync().
     update: a function that does what the loop does after its backward pass, if that is more than
         stepping optimizers and schedulers. A rank calls it to replay the steps that it has missed,
-        except under sync(), whose replays also leave the objects of `state` as they are.
+        except under sync(), which makes no update then.
 
     It needs TERSUM_SECRET, which tersum-run makes itself unless it has --listen. A single member
     that is given no address needs none, and then admits nobody. If the process has several

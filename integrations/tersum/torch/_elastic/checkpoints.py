@@ -27,11 +27,14 @@ import torch
 from ..._elastic import Step
 from ..._elastic.assigner import Assigner
 from ..._names import renamed
+from ..._tensors import as_real
+from .._replicas import local
 from .packing import as_bytes, as_tensor, pack, unpack
 from .state import VELOCITIES, Progress
 from .steps import Steps
 
 FORMAT = 1
+_LOST = "a member was lost while the elastic job was resuming: restart it"
 _Parts = dict[int, dict[str, Any]]  # by member
 
 
@@ -64,6 +67,14 @@ def _load_generators(model: torch.nn.Module, saved: dict[str, Any]) -> None:
     torch.set_rng_state(saved["cpu"])
     for (module, device), state in zip(_gpu_generators(model), saved["gpus"]):
         module.set_rng_state(state, device)
+
+
+def _real_values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns views of this rank's floating-point parameters and stored buffers, by name."""
+    stored = model.state_dict().keys()
+    buffers = [(name, one) for name, one in model.named_buffers() if name in stored]
+    views = {name: as_real(local(one)) for name, one in (*model.named_parameters(), *buffers)}
+    return {name: one for name, one in views.items() if one.is_floating_point()}
 
 
 def _warn(text: str) -> None:
@@ -191,8 +202,7 @@ class Checkpoints:
         """Restores a result of _save_program(). It warns if that is too old to cover a delay."""
         program = unpack(as_bytes(saved), self._state.model)
         rounds = self._state.method_state["sync()"]
-        if (keys := self._state.model.state_dict().keys()) != program["model"].keys():
-            program["model"] = renamed(program["model"], keys)
+        program["model"] = self._with_present_names(program["model"])
         self._state.load_program_state(program)
         if "sync()" in program:
             rounds.load_state_dict(program["sync()"])
@@ -202,6 +212,11 @@ class Checkpoints:
                 "member had sent. If a sync round was in flight, the difference between the "
                 "members' weights may count twice in that round"
             )
+
+    def _with_present_names(self, saved: dict[str, Any]) -> dict[str, Any]:
+        """Returns a saved state dict of the model, with the names that the model has now."""
+        keys = self._state.model.state_dict().keys()
+        return saved if keys == saved.keys() else renamed(saved, keys)
 
     # ---- loading ----
 
@@ -226,7 +241,7 @@ class Checkpoints:
                 f"{FORMAT}: upgrade Tersum"
             )
         state, progress = self._state, Progress(**job["place"])
-        progress.resumes = {"dealt": job["dealt"], "member": job["member"]}
+        progress.resumes = {"dealt": job["dealt"]}
         state.progress, state.assigner = progress, Assigner(job["left"])
         state.calls = progress.call - progress.is_in_call
         self._loaded, self._step = saved, progress.step
@@ -303,58 +318,98 @@ class Checkpoints:
             )
         resumes, progress.resumes = progress.resumes, None
         if resumes is not None and step.number == 0:
-            self._resume(resumes, parts if self._step == progress.step else {})
+            self._resume(resumes["dealt"], parts if self._step == progress.step else {})
         self._step = 0
 
-    def _resume(self, resumes: dict[str, Any], parts: _Parts) -> None:
+    def _resume(self, assigned: list[Any], parts: _Parts) -> None:
         """Gives the saved members' residuals and samples to the present members. Collective.
 
         If the members match the saved ones in number and size, and all saved states were loaded,
-        each takes one. Otherwise the residuals that are available are spread over them. Samples
-        that were assigned but had not yet counted are assigned anew, unless under sync() a member
-        continues with the model that has trained on them.
+        each takes one. Otherwise the residuals that are available are spread over them, and under
+        sync() all get the mean of the available models. Samples that were assigned but had not yet
+        counted are assigned anew, unless a model that has trained on them continues.
 
-        resumes: "dealt" has those samples' ranges for each saved member, and "member" is the index
-            of the member that wrote the checkpoint.
+        assigned: those samples' ranges for each saved member.
         parts: the members' own states that this rank has loaded, by their saved index.
         """
-        steps, assigner, assigned = self._steps, self._state.assigner, resumes["dealt"]
+        steps, assigner = self._steps, self._state.assigner
         offers = dict(map(json.loads, self._gather(json.dumps([steps.index, [*parts]]).encode())))
         holders = [sorted(who for who in offers if n in offers[who]) for n in range(len(assigned))]
         fits = all(holders) and len(offers) == len(steps.members) == len(assigned)
         if self._member.any(not fits):
             own = [n for n, who in enumerate(holders) if who and who[n % len(who)] == steps.index]
-            self._take_residuals([parts[n] for n in own], sum(map(bool, holders)), len(assigned))
-            counted = {resumes["member"]: steps.members[0]}  # all get the first member's model
+            found = [n for n, who in enumerate(holders) if who]
+            self._warn_of_missing(len(found), len(assigned))
+            if self._is_sync and self._member.any(len(found) > 1):
+                self._take_mean({n: parts[n] for n in own}, found)
+            self._take_residuals([parts[n] for n in own])  # No gather works after that.
+            counted = dict.fromkeys(found, steps.members[0])
         else:
             self._take_own_part(parts, holders)
             counted = dict(enumerate(steps.members))
         for index, ranges in enumerate(assigned):
             if index in counted and ranges and self._is_sync:
-                assigner.pending[counted[index]] = ranges
+                assigner.pending.setdefault(counted[index], []).extend(ranges)
             else:
                 assigner.left = sorted(assigner.left + ranges)
 
-    def _take_residuals(self, own: list[dict[str, Any]], found: int, saved: int) -> None:
-        """Loads the residuals of some saved members into this one, if compressors keep any.
+    def _warn_of_missing(self, found: int, saved: int) -> None:
+        """Warns on the job's rank 0 if what only some saved members knew is lost. Collective.
 
-        It is collective. The job's rank 0 warns if `found` is less than `saved`.
-
-        own: the states of the saved members that this member takes over. It may be empty.
         found: the number of saved members whose state any present member has loaded.
         saved: the number of members that the job had when it was saved.
         """
-        native = self._steps.native
-        if not self._member.any(native.has_state):
-            return
-        residuals = [as_bytes(part["library"]) for part in own]
-        self._steps.signals.wait(lambda: native.load(residuals, False))
-        if self._member.any(found < saved) and self._steps.index == self._member.rank == 0:
+        lost = ["some residuals"] * self._member.any(self._steps.native.has_state)
+        if self._is_sync and self._state.progress.last_step:  # batches() repeats their samples.
+            lost.append("any steps that other members had made since the last sync round")
+        if self._member.any(found < saved) and lost and self._steps.index == self._member.rank == 0:
             _warn(
-                "the elastic job resumes without some residuals. To keep all, save "
+                f"the elastic job resumes without {' and '.join(lost)}. To keep all, save "
                 "job.state_dict(all_ranks=True), or let each rank save and load its own. Then "
                 "start members of the same size"
             )
+
+    def _take_residuals(self, own: list[dict[str, Any]]) -> None:
+        """Loads the residuals of some saved members into this one, if compressors keep any.
+
+        It is collective. `own` has the states of the saved members that this one takes over, if any.
+        """
+        native = self._steps.native
+        if self._member.any(native.has_state):
+            residuals = [as_bytes(part["library"]) for part in own]
+            self._steps.signals.wait(lambda: native.load(residuals, False))
+
+    @torch.no_grad()
+    def _take_mean(self, own: _Parts, found: list[int]) -> None:
+        """Gives all members the mean of the saved members' models under sync(). Collective.
+
+        The optimizers stay those of the first member. Raises RuntimeError if a member is lost.
+
+        own: the saved members' states that this member contributes.
+        found: the saved indices of all states that any member contributes.
+        """
+        model, rounds = self._state.model, self._state.method_state["sync()"]
+        programs = {n: unpack(as_bytes(part["program"]), model) for n, part in own.items()}
+        programs = self._gather_parts(
+            {n: {k: one[k] for k in one.keys() & {"model", "sync()"}} for n, one in programs.items()}
+        )
+        if self._member.any(sorted(programs) != found):
+            raise RuntimeError(_LOST)
+        self._member.reshard()
+        means: dict[str, torch.Tensor] = {}
+        for count, index in enumerate(reversed(found), 1):  # The first one's integers stay.
+            program = programs.pop(index)
+            model.load_state_dict(self._with_present_names(program["model"]))
+            if "sync()" in program:  # A round in flight corrects each member's weights differently.
+                rounds.load_state_dict(program["sync()"])
+                if not rounds.complete():
+                    raise RuntimeError(_LOST)
+            for name, values in _real_values(model).items():
+                own_values = values.to("cpu", torch.promote_types(values.dtype, torch.float32))
+                mean = means.setdefault(name, own_values.clone())
+                mean.copy_(mean.where(mean == own_values, mean.lerp(own_values, 1 / count)))
+        for name, values in _real_values(model).items():
+            values.copy_(means[name])
 
     def _take_own_part(self, parts: _Parts, holders: list[list[int]]) -> None:
         """Restores the state of the saved member that had this member's index. Collective.
@@ -372,7 +427,7 @@ class Checkpoints:
                 {n: parts[n] for n in asked if holders[n][0] == index}
             )
         if self._member.any(index not in parts):
-            raise RuntimeError("a member was lost while the elastic job was resuming: restart it")
+            raise RuntimeError(_LOST)
         part = parts[index]
         self._steps.native.load([as_bytes(part["library"])], True)
         if "program" in part and self._is_sync:

@@ -54,7 +54,7 @@ class Job:
         options: listen, join, min_ranks and grace_ms, for the library's ElasticJob.
         """
         self._state, self._pid, self._choose_default = state, os.getpid(), choose_default
-        self._member = state.member
+        self._member, self._has_grace = state.member, options["grace_ms"] > 0
         ranks = self._member.backends[0].communicator if self._member.backends else None
         save, load = on_temporary_thread(state.save), on_temporary_thread(state.load)
         self._native = ElasticJob(save, load, hash_state=self._hash_state, member=ranks, **options)
@@ -318,8 +318,8 @@ class Job:
         state is damaged, is not a job's or has a newer format, and RuntimeError if this rank has
         already joined. All ranks of the member that starts the job must load the same step.
 
-        Under sync(), each member resumes from its own model only if the states of all saved members
-        are loaded, by as many members. Otherwise all take that of the member that starts the job.
+        Under sync(), each member resumes from its own model if the states of all saved members are
+        loaded, by as many members. Otherwise all start from the mean of those that are loaded.
 
         If members have another number of ranks than the saved ones, load a sharded model with
         torch.distributed.checkpoint. If they have more, the job's state lacks their entries, so

@@ -40,6 +40,14 @@ class Replay:
             if isinstance(one, LRScheduler) and not isinstance(one, ReduceLROnPlateau)
         }
 
+    def needs_loop(self) -> list[str]:
+        """Returns the names of the objects that only the program's loop can keep up to date.
+
+        Under sync() these are all but the schedulers, and a GradScaler, which is each member's own.
+        """
+        others, stepped = self._state.others.items(), self._schedulers()
+        return [name for name, one in others if not (name in stepped or isinstance(one, GradScaler))]
+
     @contextlib.contextmanager
     def watch_batch(self) -> Iterator[None]:
         """Returns a context that records which schedulers the program steps inside it.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -30,7 +30,16 @@ class ElasticSync:
         steps: the state machine that drives the job's loop, and calls this object for each batch.
         method: the spec of the method, such as "diloco:steps=100".
         job: the object that elastic() has returned.
+
+        Raises ValueError if the job has a grace time, and objects that a replay cannot update.
         """
+        unreplayed = steps.replay.needs_loop()
+        if unreplayed and job._has_grace:
+            raise ValueError(
+                f"under sync(), a rank that is left behind cannot update state[{unreplayed[0]!r}] "
+                "for the steps that it misses: leave grace out"
+            )
+        self._waits_for_newcomers = bool(unreplayed)
         self._job, self._steps, self._member = job, steps, steps.member
         self._member.reshard()
         self._trained = Trainable(self._member.module)
@@ -56,6 +65,7 @@ class ElasticSync:
         if self._needs_gradients():
             self._warm_up = WarmUp(steps, self._trained, method, self._needs_gradients)
         self._shared = steps.state.method_state["sync()"] = _SharedState(self._library, method)
+        self._shared.complete = lambda: self._run_round(self._library.average)
 
     def _needs_gradients(self) -> bool:
         """Returns whether the next step averages gradients, as in a warm-up or under "bsp"."""
@@ -253,6 +263,8 @@ class ElasticSync:
         Raises RuntimeError if a parameter has been unfrozen since sync().
         """
         self._trained.check()
+        if self._waits_for_newcomers:  # in the next sync round
+            self._steps.native.wait_for_all()
         self._stepped, self._has_counted = set(), False
         if self._warm_up is not None:
             self._warm_up.begin_batch()
@@ -331,6 +343,8 @@ class _SharedState:
     def __init__(self, library: ModelSync, method: str) -> None:
         """Takes the library's object, and the spec from which that was made."""
         self._library, self._method, self._steps = library, method, 0
+        # It completes a round in flight and averages the weights, and returns whether that counted.
+        self.complete: Callable[[], bool] = bool
 
     @property
     def has_delay(self) -> bool:
