@@ -88,6 +88,8 @@ class _SharedScales:
 class ElasticReducer(Reducer):
     """What compress() returns for a model in an elastic job. Its state is the job's state."""
 
+    _is_stateful = True  # whenever it follows clipping, since a job never drops its residuals
+
     def __init__(
         self,
         job: Job,
