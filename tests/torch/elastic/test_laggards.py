@@ -93,7 +93,9 @@ def joining(rank, folder, port, method, has_state=False):
         wait_until((folder / "trained").exists)
     where = {"join" if rank.rank else "listen": f"127.0.0.1:{port}"}
     count = nn.ParameterList([nn.Parameter(torch.zeros(()), requires_grad=False)])
-    job = tersum.torch.elastic(model, optimizer, state={"count": count} if has_state else {}, **where)
+    job = tersum.torch.elastic(
+        model, optimizer, state={"count": count} if has_state else {}, **where
+    )
     loads = []
     model.register_load_state_dict_post_hook(lambda *_: loads.append(job.step))
     sync = method and tersum.torch.sync(model, optimizer, method)

@@ -137,7 +137,9 @@ def with_fewer_members(host, method):
 
 
 @pytest.mark.on_gpus(only=["topk:ratio=0.2+ef21"])
-@pytest.mark.parametrize("method", ["topk:ratio=0.2+ef21", ROUNDS, "sync local:steps=4,delay=2|qint+ef"])
+@pytest.mark.parametrize(
+    "method", ["topk:ratio=0.2+ef21", ROUNDS, "sync local:steps=4,delay=2|qint+ef"]
+)
 def test_other_members_train_on_the_rest_of_the_data(job, method):
     results = run(job, with_fewer_members, method, members=3, ranks=1)
     assert torch.equal(results[0][1], results[1][1])

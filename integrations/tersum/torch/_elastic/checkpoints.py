@@ -372,7 +372,7 @@ class Checkpoints:
     def _take_residuals(self, own: list[dict[str, Any]]) -> None:
         """Loads the residuals of some saved members into this one, if compressors keep any.
 
-        It is collective. `own` has the states of the saved members that this one takes over, if any.
+        It is collective. `own` has the states of the saved members that this one takes over.
         """
         native = self._steps.native
         if self._member.any(native.has_state):
@@ -391,7 +391,10 @@ class Checkpoints:
         model, rounds = self._state.model, self._state.method_state["sync()"]
         programs = {n: unpack(as_bytes(part["program"]), model) for n, part in own.items()}
         programs = self._gather_parts(
-            {n: {k: one[k] for k in one.keys() & {"model", "sync()"}} for n, one in programs.items()}
+            {
+                n: {k: one[k] for k in one.keys() & {"model", "sync()"}}
+                for n, one in programs.items()
+            }
         )
         if self._member.any(sorted(programs) != found):
             raise RuntimeError(_LOST)

@@ -46,7 +46,9 @@ class Replay:
         Under sync() these are all but the schedulers, and a GradScaler, which is each member's own.
         """
         others, stepped = self._state.others.items(), self._schedulers()
-        return [name for name, one in others if not (name in stepped or isinstance(one, GradScaler))]
+        return [
+            name for name, one in others if not (name in stepped or isinstance(one, GradScaler))
+        ]
 
     @contextlib.contextmanager
     def watch_batch(self) -> Iterator[None]:
