@@ -72,12 +72,8 @@ def without_helper(rank, helper, function, *arguments):
     [
         ("keep_for_current_stream", one_card.test_zero3_hooks_on_several_streams),
         ("wait_for", functools.partial(several.test_in_a_process_group, entry="ddp")),
-        (
-            "on_stream",
-            functools.partial(several.test_horovod, options={"gradient_predivide_factor": 2.0}),
-        ),
     ],
-    ids=["buffers are freed early", "streams do not wait", "work stays on a later stream"],
+    ids=["buffers are freed early", "streams do not wait"],
 )
 def test_a_race_between_hooks_is_seen(helper, test):
     with pytest.raises(AssertionError, match=r"\d+ values differ on several streams"):

@@ -64,7 +64,7 @@ class Part:
         """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
         return self.exchange.is_stateful or bool(self.failure)
 
-    def fetch(self) -> list[bytearray]:
+    def fetch(self) -> list[Any]:
         """Returns this rank's state, and on rank 0 those of the others too."""
         states, missing = self.exchange.fetch()
         if missing:
