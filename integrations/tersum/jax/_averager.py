@@ -44,7 +44,7 @@ class Saved(NamedTuple):
     velocities: The compressors' momentum buffers by leaf name, which are equal on all ranks.
     """
 
-    exchanges: list[bytes]
+    exchanges: list[Any]
     velocities: _Velocities
 
 
@@ -256,14 +256,23 @@ class Averager:
             _job.drop_open_step()
             if self._exchange is None:
                 loaded = {name: one.copy() for name, one in (self._loaded or {}).items()}
-                return Saved(list(map(bytes, self._residuals.waiting)), loaded)
+                return Saved(self._residuals.waiting, loaded)
             if self._provisional_stamp not in (None, *stamps) and self._committed_stamp in stamps:
                 own = self._residuals.save_committed()  # On GPUs a rollback is collective.
             elif self._settle(self._exchange, stamps):
                 own = self._residuals.save()
             else:
                 return Saved([], {})
-            return Saved([bytes(own)], self._exchange.velocities())
+            return Saved([own], self._exchange.velocities())
+
+    def save_first(self, leaves: Sequence[Leaf]) -> Saved:
+        """Returns the state before a first step with these gradients. Collective.
+
+        Its arrays have the shapes of any later state, so it serves as the template of a restore.
+        """
+        with contextlib.closing(KeptExchange()) as kept:
+            made = Exchange(kept, _job.world(), leaves, self.choice, [0] * len(leaves), False)
+            return Saved([kept.save()], made.velocities())
 
     def load(self, saved: Saved) -> None:
         """Discards the present residuals, and makes the next step start from `saved`.

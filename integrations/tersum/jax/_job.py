@@ -8,6 +8,7 @@ import hashlib
 import itertools
 import threading
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -100,12 +101,17 @@ def size() -> int:
     return int(world().size)
 
 
-def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
-    """All-gathers `own`, whose length may differ between ranks, and returns them in rank order."""
+def gather_arrays(group: Communicator, own: Any) -> list[Any]:
+    """All-gathers a buffer whose length may differ between ranks, as views of one array."""
     lengths = group.all_gather(np.array([len(own)]), np.empty(group.size, np.int64))
     joined = np.empty(lengths.sum(), np.uint8)
     group.all_gather(np.frombuffer(own, np.uint8), joined, counts=lengths.tolist())
-    return [part.tobytes() for part in np.split(joined, np.cumsum(lengths)[:-1])]
+    return np.split(joined, np.cumsum(lengths)[:-1])
+
+
+def gather_bytes(group: Communicator, own: bytes) -> list[bytes]:
+    """All-gathers `own`, whose length may differ between ranks, and returns them in rank order."""
+    return [part.tobytes() for part in gather_arrays(group, own)]
 
 
 def agree(group: Communicator, lines: Sequence[str], votes: Sequence[bool] = ()) -> list[bool]:

@@ -26,6 +26,7 @@ class Handle:
 
     def __init__(self, averager: Averager) -> None:
         self.averager = averager
+        self.first_leaves: Sequence[Leaf] = ()  # the parameters that init() has got last
         self.is_check_due = False  # All ranks have the parameters' digests in the present step.
 
     def owner_of(self, stamps: Sequence[int]) -> Averager:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -9,19 +10,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from .._exchange.checkpoint import about
-from .._library import InvalidArgument
+from .._library import Error, InvalidArgument, Mismatch
 from .._xla.digests import call_if, digests_if
 from .._xla.private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
 from .._xla.steps import StepCall
 from . import _job
 from ._averager import FIRST_STAMP, Averager, Saved
 from ._steps import Check, Handle, IsCheckDue, Step
-from ._trees import Flat
+from ._trees import Flat, leaves_of
 
 if TYPE_CHECKING:
     import optax  # type: ignore[import-untyped]
 
 _NAME = "average_gradients"
+_NO_STATE = bytes(1)  # Orbax refuses an empty array.
 
 
 class AverageState(NamedTuple):
@@ -31,11 +33,6 @@ class AverageState(NamedTuple):
     """
 
     stamp: jax.Array
-
-
-def _init(_params: Any) -> AverageState:
-    """Returns the optax state of average_gradients() before the first step."""
-    return AverageState(jax.numpy.full((), FIRST_STAMP, np.uint32))
 
 
 class _Update:
@@ -48,6 +45,13 @@ class _Update:
     def __deepcopy__(self, _memo: Any) -> _Update:
         """Returns itself, as deepcopy does for the update function of other transformations."""
         return self
+
+    def init(self, params: Any) -> AverageState:
+        """Returns the optax state of average_gradients() before the first step."""
+        with contextlib.suppress(ValueError, TypeError):  # Only gradients need to be arrays.
+            leaves = leaves_of(params)
+            self.handle.first_leaves = [leaf for leaf in leaves if "float" in leaf.dtype]
+        return AverageState(jax.numpy.full((), FIRST_STAMP, np.uint32))
 
     def __call__(self, updates: Any, state: Any, params: Any = None) -> tuple[Any, AverageState]:
         """Returns `updates` averaged over all ranks, and the new state. All ranks must call it.
@@ -142,7 +146,8 @@ def average_gradients(
         import optax
     except ImportError as error:
         raise ImportError(f"tersum.jax needs optax ({error}): pip install optax") from error
-    return optax.GradientTransformation(_init, _Update(Averager(compressor, rules or {}, momentum)))
+    update = _Update(Averager(compressor, rules or {}, momentum))
+    return optax.GradientTransformation(update.init, update)
 
 
 def _handle(average: optax.GradientTransformation) -> Handle:
@@ -172,9 +177,28 @@ def statistics(average: optax.GradientTransformation) -> dict[str, int]:
     return _handle(average).averager.statistics()
 
 
-def _parts(saved: bytes) -> dict[str, Any]:
+def _parts(saved: Any) -> dict[str, Any]:
     """Returns {"": a uint8 array of `saved`}, which is one rank's entry in a state dict."""
-    return {"": np.frombuffer(saved, np.uint8).copy()}
+    return {"": np.frombuffer(saved if len(saved) else _NO_STATE, np.uint8)}
+
+
+def _state_of(handle: Handle, stamps: list[int], all_ranks: bool) -> dict[str, Any]:
+    """Implements state_dict()."""
+    world, owner = _job.world(), handle.owner_of(stamps)
+    exchanges, velocities = owner.save(stamps)
+    # A state of other ranks was loaded, and no step has used it yet.
+    is_loaded = [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)])
+    if all_ranks:
+        lines = ["state_dict(all_ranks=True)", f"the stamps {stamps}"]
+        is_fresh = not exchanges and bool(handle.first_leaves)
+        if _job.agree(world, lines, [is_fresh])[0]:
+            exchanges, velocities = owner.save_first(handle.first_leaves)
+    own = exchanges[0] if exchanges and not is_loaded else b""
+    gathered = _job.gather_arrays(world, own) if all_ranks else []
+    state = {"velocities": velocities} if velocities else {}
+    if is_loaded or all_ranks:
+        return {"exchanges": list(map(_parts, exchanges if is_loaded else gathered)), **state}
+    return {"exchange": {f"rank {world.rank} of {world.size}": _parts(own)}, **state}
 
 
 def state_dict(
@@ -185,7 +209,10 @@ def state_dict(
     average: the result of average_gradients().
     opt_state: the optimizer state that goes into the same checkpoint.
     all_ranks: whether to gather the state of all ranks, which must then all call it. A job with any
-        number of ranks can load such a state. With False it returns only this rank's state.
+        number of ranks can load such a state. Its arrays have the same shapes in each step, even
+        before the first. With False it returns only this rank's state.
+
+    If a rank is dead or memory is short, it warns, and returns a state without residuals.
 
     Raises tersum.InvalidArgument if `opt_state` has no state of average_gradients(), or is not the
     state that the residuals belong to.
@@ -194,24 +221,25 @@ def state_dict(
 
         residuals = tersum.jax.state_dict(average, opt_state, all_ranks=True)
     """
-    handle, world = _handle(average), _job.world()
+    handle = _handle(average)
     nodes = jax.tree.leaves(opt_state, is_leaf=lambda node: isinstance(node, AverageState))
     stamps = [int(node.stamp) for node in nodes if isinstance(node, AverageState)]
     if not stamps:
         raise InvalidArgument("opt_state has no AverageState: pass the state of the optimizer")
-    exchanges, velocities = handle.owner_of(stamps).save(stamps)
-    state: dict[str, Any] = {}
-    if velocities:
-        state["velocities"] = velocities
-    if all_ranks:
-        _job.agree(world, ["state_dict(all_ranks=True)", f"the stamps {stamps}"])
-    if [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)]):
-        # This state was loaded, and no step has used it yet.
-        return {"exchanges": list(map(_parts, exchanges)), **state}
-    own = b"".join(exchanges)
-    if all_ranks:
-        return {"exchanges": list(map(_parts, _job.gather_bytes(world, own))), **state}
-    return {"exchange": {f"rank {world.rank} of {world.size}": _parts(own)}, **state}
+    try:
+        return _state_of(handle, stamps, all_ranks)
+    except (InvalidArgument, Mismatch):
+        raise
+    except (Error, MemoryError) as error:
+        reason = str(error) or "the host lacks the memory for them"
+        warnings.warn(f"the checkpoint lacks the residuals: {reason}", stacklevel=2)
+        return {"exchanges": [_parts(b"")], "failure": np.frombuffer(reason.encode(), np.uint8)}
+
+
+def _listed(items: Any) -> Any:
+    """Returns a list that Flax has stored as a dict with the keys "0", "1", ... as a list again."""
+    is_list = isinstance(items, Mapping) and "0" in items
+    return [items[str(index)] for index in range(len(items))] if is_list else items
 
 
 def _exchanges_in(state: Any) -> list[bytes]:
@@ -220,7 +248,7 @@ def _exchanges_in(state: Any) -> list[bytes]:
     Raises InvalidArgument if `state` does not have that layout.
     """
     try:
-        found = state["exchanges"] if "exchanges" in state else state["exchange"].values()
+        found = _listed(state["exchanges"]) if "exchanges" in state else state["exchange"].values()
         return [np.asarray(parts[""], np.uint8).tobytes() for parts in found]
     except (TypeError, KeyError, IndexError, AttributeError, ValueError):
         raise InvalidArgument("the state is not a result of tersum.jax.state_dict()") from None
@@ -271,10 +299,16 @@ def load_state_dict(
     if state is None:
         averager.load(Saved([], {}))
         return
-    states = list(state) if isinstance(state, Sequence) else [state]
+    found = _listed(state)
+    states = list(found) if isinstance(found, Sequence) else [found]
     if not states:
         raise InvalidArgument("the list of states is empty: pass every rank's state")
-    exchanges = [saved for one in states for saved in _exchanges_in(one) if saved]
+    exchanges = [saved for one in states for saved in _exchanges_in(one) if len(saved) > 1]
+    if failures := [np.asarray(one["failure"], np.uint8) for one in states if "failure" in one]:
+        reason = failures[0].tobytes().decode(errors="replace")
+        message = f"training resumes without the residuals of compression: {reason}"
+        warnings.warn(message, stacklevel=2)
+        exchanges = []
     _require_own_or_all(exchanges)
     velocities = states[0].get("velocities", {})
     copies = {name: np.array(one, np.float32, order="C") for name, one in velocities.items()}

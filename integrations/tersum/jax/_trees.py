@@ -63,6 +63,13 @@ def _from_numbers(numbers: Any, like: Any) -> Any:
     return numbers
 
 
+def leaves_of(tree: Any) -> list[Leaf]:
+    """Returns Flat(tree).leaves without computing anything. The tree may hold only shapes."""
+    found: list[Leaf] = []
+    jax.eval_shape(lambda traced: found.extend(Flat(traced).leaves), tree)
+    return found
+
+
 class Flat:
     """A pytree flattened into `arrays` of real numbers, which `leaves` describe.
 
