@@ -3,8 +3,10 @@
 import copy
 import subprocess
 import sys
+import tracemalloc
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 import horovod.keras as hvd
 import numpy as np
@@ -13,6 +15,7 @@ from keras_support import (
     BACKEND,
     IS_KERAS_3,
     RANK,
+    assert_same_on_all_ranks,
     assert_trained_like,
     fit,
     flat,
@@ -20,7 +23,10 @@ from keras_support import (
     make_model,
     only_new_keras,
     only_tensorflow,
+    only_tf_keras,
 )
+from tersum._exchange.kept import KeptExchange
+from tersum.horovod._host import checkpoints
 
 if BACKEND == "tensorflow":
     import horovod.tensorflow
@@ -55,7 +61,7 @@ def assert_goes_on_like(resumed, model, **options):
     assert_trained_like(resumed, model, 0)
 
 
-@pytest.mark.parametrize("name", [*WHOLE, "model.weights.h5"])
+@pytest.mark.parametrize("name", [*WHOLE, "model.weights.h5", *["weights.h5"] * (not IS_KERAS_3)])
 def test_all_ranks_resume_from_rank_0s_file(name, folder):
     model, path, is_whole = compiled(), str(folder / name), "weights" not in name
     saving = keras.callbacks.ModelCheckpoint(path, save_weights_only=not is_whole)
@@ -153,6 +159,72 @@ def test_only_a_state_gets_an_entry_and_plain_keras_ignores_it(tmp_path):
         ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
         assert ended.stdout == "True\n" and "UserWarning" not in ended.stderr, ended.stderr
     barrier()
+
+
+def test_a_save_without_memory_has_the_weights_and_both_ends_say_so(tmp_path):
+    model, path = compiled(), str(tmp_path / "model.keras")
+    fit(model)
+    with mock.patch.object(KeptExchange, "fetch", side_effect=MemoryError):
+        with pytest.warns(UserWarning, match="lacks the residuals: the host lacks the memory"):
+            model.save(path)
+    with pytest.warns(UserWarning, match="resumes without the residuals.*memory"):
+        assert flat(hvd.load_model(path)).tobytes() == flat(model).tobytes()
+
+
+def test_an_entry_shares_the_memory_of_the_fetched_states(tmp_path):
+    model, resumed = make_model(width=800), make_model(width=800)
+    for one in model, resumed:
+        one.compile(hvd.DistributedOptimizer(SGD(0.01), compression=FEEDBACK), "mse")
+    fit(model)
+    tracemalloc.start()  # It does not see the library's memory.
+    pieces = checkpoints.to_pieces(model.weights)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < sum(map(len, pieces)) / 5
+    resumed.set_weights(model.get_weights())
+    checkpoints.from_bytes(b"".join(pieces), resumed.weights)
+    assert_goes_on_like(resumed, model)
+
+
+def test_a_variable_of_another_shape_starts_without_its_residual_and_velocity(tmp_path):
+    compression, path = hvd.Compression.spec("topk:ratio=0.05+ef+momentum=0.5"), "a.weights.h5"
+    model, wider = compiled(0, compression, lambda: SGD(0.05, 0.5)), make_model(width=56)
+    fit(model)
+    model.save_weights(str(tmp_path / path))
+    wider.compile(hvd.DistributedOptimizer(SGD(0.05, 0.5), compression=compression), "mse")
+    with pytest.warns(UserWarning) as said:  # Keras warns too.
+        wider.load_weights(str(tmp_path / path), skip_mismatch=True)
+    assert any("b.kernel" in str(one.message) and "dropped" in str(one.message) for one in said)
+    fit(wider)
+    assert_same_on_all_ranks(flat(wider))
+
+
+@only_tf_keras
+def test_loading_by_name_says_that_it_leaves_the_residuals(tmp_path):
+    model, resumed, path = compiled(), compiled(), str(tmp_path / "weights.h5")
+    fit(model)
+    model.save_weights(path)
+    resumed.load_weights(path, by_name=True)
+    with pytest.warns(UserWarning, match="resumes without the residuals"):
+        fit(resumed)
+
+
+@only_new_keras
+def test_a_state_tree_has_no_residuals_and_the_first_step_says_so():
+    model = compiled()
+    model.set_state_tree(model.get_state_tree())
+    with pytest.warns(UserWarning, match="resumes without the residuals"):
+        fit(model)
+
+
+@only_new_keras
+def test_orbax_keeps_the_residuals_of_a_whole_model(folder):
+    pytest.importorskip("orbax.checkpoint")
+    model = compiled()
+    saving = [keras.callbacks.OrbaxCheckpoint(str(folder), save_on_background=False)]
+    fit(model, callbacks=saving if RANK == 0 else [])
+    barrier()
+    assert_goes_on_like(hvd.load_model(str(folder)), model)
 
 
 @only_new_keras

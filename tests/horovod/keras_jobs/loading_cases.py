@@ -159,6 +159,29 @@ def test_each_optimizer_of_a_gan_is_distributed_again(load, tmp_path):
         assert variable.numpy() == expected
 
 
+@keras.utils.register_keras_serializable("cases")
+class Rivals(keras.Sequential):
+    """It makes its own optimizers, which the program then wraps."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.first, self.second = SGD(1.0), SGD(1.0)
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_each_format_distributes_the_optimizers_in_a_models_attributes(name, tmp_path):
+    model = Rivals([keras.Input((3,)), keras.layers.Dense(1)])
+    model.first = hvd.DistributedOptimizer(model.first)
+    model.second = hvd.DistributedOptimizer(model.second, op=hvd.Sum)
+    objects = {"Rivals": Rivals}
+    resumed = keras.models.load_model(saved(model, tmp_path, name), custom_objects=objects)
+    kernel, bias = resumed.trainable_variables
+    for optimizer, variable, expected in (resumed.first, kernel, 1.5), (resumed.second, bias, 3):
+        variable.assign(0 * variable)
+        optimizer.apply_gradients([(0 * variable + RANK + 1, variable)])
+        assert (variable.numpy() == -expected).all()
+
+
 @only_new_keras
 def test_the_members_of_a_multioptimizer_are_distributed_again(tmp_path):
     model, members = make_model(width=4), [hvd.DistributedOptimizer(SGD(r)) for r in (0.1, 0.2)]

@@ -198,7 +198,7 @@ def test_residuals_can_be_saved_after_a_backward_pass_has_failed(recwarn):
     results = [step()]
     fail()
     hvd.allgather_object(None)
-    saved = checkpoints.to_bytes(kernels) if RANK == 0 else b""
+    saved = b"".join(checkpoints.to_pieces(kernels)) if RANK == 0 else b""
     hvd.allgather_object(None)
     assert_equal([*results, step()], expected)
     checkpoints.from_bytes(saved, kernels)

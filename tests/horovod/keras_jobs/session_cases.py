@@ -1,5 +1,9 @@
 """Programs for tf.compat.v1, on two ranks. Their sessions have one inter-op thread."""
 
+import os
+import subprocess
+import sys
+
 import horovod.tensorflow as hvd
 import numpy as np
 import pytest
@@ -61,6 +65,72 @@ def test_a_session_trains_like_one_process(passes, is_resource, request):
     assert_same_on_all_ranks(weights)
     np.testing.assert_allclose(weights, expected, atol=1e-5)
     assert count == STEPS
+
+
+def saving(folder, steps, spec="topk:ratio=0.05+ef"):
+    """Returns the weights after these steps. Rank 0 resumes from `folder`, and saves in it."""
+    with tf.Graph().as_default():
+        weights, slope = tf.Variable(tf.zeros(4096), name="w"), tf.placeholder(tf.float32, [4096])
+        plain, compression = tf.train.GradientDescentOptimizer(1.0), hvd.Compression.spec(spec)
+        optimizer = hvd.DistributedOptimizer(plain, compression=compression)
+        train = optimizer.minimize(weights * slope, tf.train.get_or_create_global_step())
+        with tf.train.MonitoredTrainingSession(
+            checkpoint_dir=str(folder) if folder and RANK == 0 else None,
+            scaffold=tf.train.Scaffold(saver=tf.train.Saver(tf.global_variables(), max_to_keep=2)),
+            hooks=[hvd.BroadcastGlobalVariablesHook(0)],
+            save_checkpoint_steps=1,
+            save_summaries_steps=None,
+            log_step_count_steps=None,
+            config=CONFIG,
+        ) as session:
+            for step in steps:
+                session.run(train, {slope: np.random.default_rng([RANK, step]).normal(size=4096)})
+            return session.run(weights)
+
+
+def test_a_saver_keeps_the_residuals_as_long_as_their_checkpoint(tmp_path):
+    expected = saving(None, range(6))
+    saving(tmp_path, range(4))
+    if RANK == 0:
+        names = sorted(path.name for path in tmp_path.glob("*tersum*"))
+        assert names == [f"model.ckpt-{step}.tersum_residuals" for step in (3, 4)]
+        assert set(dict(tf.train.list_variables(str(tmp_path)))) == {"w", "global_step"}
+    assert saving(tmp_path, range(4, 6)).tobytes() == expected.tobytes()
+
+
+def test_a_checkpoint_without_residuals_opens_and_the_resume_says_so(tmp_path, recwarn):
+    saving(tmp_path, range(2), "preset:lean")
+    saving(tmp_path, [2], "preset:lean")
+    assert not list(tmp_path.glob("*tersum*"))
+    assert_same_on_all_ranks(saving(tmp_path, [3]))
+    assert sum("without the residuals" in str(one.message) for one in recwarn) == (RANK == 0)
+
+
+IMPORTING = """
+import sys, numpy as np, tensorflow.compat.v1 as tf, horovod.tensorflow as hvd
+hvd.init()
+with tf.Graph().as_default(), tf.Session() as session:
+    tf.train.import_meta_graph(sys.argv[1] + ".meta").restore(session, sys.argv[1])
+    for _ in range(2):  # The second time, this process has nodes of its own.
+        try:
+            session.run(tf.get_collection("train_op")[0], {"Placeholder:0": np.ones(4096)})
+        except tf.errors.InvalidArgumentError as error:
+            print("another process has built this graph" in error.message)
+        own = tf.Variable(0.0)
+        hvd.DistributedOptimizer(tf.train.GradientDescentOptimizer(1.0)).minimize(own * own)
+"""
+
+
+def test_training_from_an_imported_graph_is_refused(tmp_path):
+    saving(tmp_path, [0])
+    if RANK == 0:
+        command = [sys.executable, "-m", "tersum.horovod", str(tmp_path / "importing.py")]
+        (tmp_path / "importing.py").write_text(IMPORTING)
+        alone = {k: v for k, v in os.environ.items() if not k.startswith(("TERSUM_", "HOROVOD_"))}
+        alone |= {"TERSUM_RANK": "0", "TERSUM_SIZE": "1"}
+        path = tf.train.latest_checkpoint(str(tmp_path))
+        assert subprocess.check_output([*command, path], env=alone).split() == [b"True"] * 2
+    hvd.allgather_object(None)
 
 
 def test_gradients_that_the_program_computes_are_averaged():

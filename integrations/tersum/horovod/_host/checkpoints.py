@@ -1,7 +1,8 @@
 """Turns the residuals of a model's variables into bytes for its file, and back.
 
 The bytes are an .npz archive. Its array "index" is JSON, which describes each exchange that has
-reduced some of the variables, and names the variables by their positions in the model.
+reduced some of the variables, and names the variables by their keys: their positions in a model, or
+their names in a checkpoint.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ import io
 import json
 import warnings
 import weakref
+import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+import tersum
 from tersum._exchange.kept import Planned
 from tersum._exchange.layouts import planned_shape
 
@@ -24,6 +27,10 @@ from .calls import Array
 from .sources import Source, known_source, source_of
 
 _FORMAT = 2  # In format 1 the planned shapes are those of the variables.
+_SMALL = 1 << 20  # Pieces of an archive with fewer bytes are joined.
+
+Variables = Sequence[Any] | Mapping[str, Any]
+Pieces = list[memoryview]  # bytes that are to be written one after the other
 
 
 @dataclasses.dataclass(eq=False)
@@ -60,20 +67,74 @@ def _keepers(sources: Iterable[Source]) -> list[Any]:
     return [keeper for keeper in keepers if keeper and keeper.has_state]
 
 
+def _by_key(variables: Variables) -> dict[Any, Any]:
+    return dict(variables if isinstance(variables, Mapping) else enumerate(variables))
+
+
 def has_state(variables: Sequence[Any]) -> bool:
-    """Returns whether to_bytes() would return anything. It asks no other rank."""
+    """Returns whether to_pieces() would return anything. It asks no other rank."""
     return bool(_keepers(filter(None, map(known_source, variables))))
 
 
-def to_bytes(variables: Sequence[Any]) -> bytes:
-    """Returns the entry for a model's file, or b"" if no compressor has a state for its variables.
+class _Collector:
+    """A file that keeps views of the large buffers that are written to it, and no copies."""
+
+    def __init__(self) -> None:
+        self.buffers: list[Any] = [bytearray()]
+
+    def write(self, data: Any) -> int:
+        if len(data) < _SMALL:
+            self.buffers[-1] += data
+        else:
+            self.buffers += [data, bytearray()]
+        return len(data)
+
+    def flush(self) -> None:
+        """Does nothing."""
+
+
+def _archive(index: list[dict[str, Any]], arrays: Mapping[str, Array]) -> Pieces:
+    """Returns an .npz archive of arrays of bytes, which shares their memory."""
+    text = json.dumps({"format": _FORMAT, "exchanges": index}).encode()
+    file: Any = _Collector()
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, array in {**arrays, "index": np.frombuffer(text, np.uint8)}.items():
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                header = {"descr": "|u1", "fortran_order": False, "shape": array.shape}
+                np.lib.format.write_array_header_1_0(member, header)  # type: ignore[no-untyped-call, unused-ignore]
+                member.write(array.data)
+    return [memoryview(buffer) for buffer in file.buffers if len(buffer)]
+
+
+def report_failure(error: BaseException) -> str:
+    """Says that a checkpoint goes without its residuals, and returns the reason."""
+    reason = str(error) or "the host lacks the memory for them"
+    warnings.warn(f"the checkpoint lacks the residuals: {reason}", stacklevel=2)
+    return reason
+
+
+def failure_entry(error: BaseException) -> bytes:
+    """Calls report_failure(), and returns an entry that lets the resume say so too."""
+    return b"".join(_archive([{"failure": report_failure(error)}], {}))
+
+
+def _saved_by(keeper: Any) -> Saved | None:
+    try:
+        saved: Saved | None = keeper.saved()
+    except (tersum.Error, MemoryError) as error:
+        return Saved([], [], 1.0, {}, {}, report_failure(error))
+    return saved
+
+
+def to_pieces(variables: Variables) -> Pieces:
+    """Returns the entry for a file, which is empty if no compressor has a state for the variables.
 
     On rank 0 of a process set it fetches the other ranks' residuals. It is not collective.
     """
-    sources = {i: source for i, v in enumerate(variables) if (source := known_source(v))}
+    sources = {key: one for key, v in _by_key(variables).items() if (one := known_source(v))}
     index: list[dict[str, Any]] = []
     arrays = {}
-    for saved in filter(None, (keeper.saved() for keeper in _keepers(sources.values()))):
+    for saved in filter(None, map(_saved_by, _keepers(sources.values()))):
         parts = [np.frombuffer(state, np.uint8) for state in saved.states]
         parts += [np.ravel(velocity).view(np.uint8) for velocity in saved.velocities.values()]
         arrays.update({f"{len(index)}.{number}": part for number, part in enumerate(parts)})
@@ -87,18 +148,20 @@ def to_bytes(variables: Sequence[Any]) -> bytes:
                 "failure": saved.failure,
             }
         )
-    if not index:
-        return b""
-    file, text = io.BytesIO(), json.dumps({"format": _FORMAT, "exchanges": index})
-    arrays["index"] = np.frombuffer(text.encode(), np.uint8)
-    np.savez(file, **arrays)  # type: ignore[arg-type, unused-ignore]
-    return file.getvalue()
+    return _archive(index, arrays) if index else []
 
 
-def from_bytes(data: bytes, variables: Sequence[Any]) -> None:
-    """Leaves the result of to_bytes() with a model's variables, for the next step that has them."""
-    for source in filter(None, map(known_source, variables)):
-        source.loaded = None
+def note_load_without_residuals(variables: Iterable[Any]) -> None:
+    """Lets the first step say that these variables start without residuals, if it needs some."""
+    for source in map(source_of, variables):
+        source.loaded, source.lacks_residuals = None, True
+
+
+def from_bytes(data: bytes, variables: Variables) -> None:
+    """Leaves an entry of to_pieces() with the variables, for the next step that has them."""
+    by_key = _by_key(variables)
+    for source in filter(None, map(known_source, by_key.values())):
+        source.loaded, source.lacks_residuals = None, False
     if not data:
         return
     arrays = np.load(io.BytesIO(data), allow_pickle=False)
@@ -111,7 +174,7 @@ def from_bytes(data: bytes, variables: Sequence[Any]) -> None:
             warnings.warn(message, stacklevel=2)
             continue
         count = entry["states"] + len(entry["velocities"])
-        _attach(entry, [arrays[f"{number}.{part}"] for part in range(count)], variables)
+        _attach(entry, [arrays[f"{number}.{part}"] for part in range(count)], by_key)
 
 
 def _fits(variable: Any, planned: tuple[int, ...]) -> bool:
@@ -120,15 +183,15 @@ def _fits(variable: Any, planned: tuple[int, ...]) -> bool:
     return planned in (shape, planned_shape(shape))
 
 
-def _attach(entry: dict[str, Any], parts: list[Array], variables: Sequence[Any]) -> None:
+def _attach(entry: dict[str, Any], parts: list[Array], variables: Mapping[Any, Any]) -> None:
     """Gives the state of one exchange to those of its variables that have kept their shapes."""
     planned = [Planned(name, tuple(shape), *rest) for name, shape, *rest in entry["planned"]]
     shapes = {one.name: one.shape for one in planned}
-    names = {
-        source_of(variables[position]): name
-        for position, name in entry["names"]
-        if position < len(variables) and _fits(variables[position], shapes[name])
-    }
+    found = {name: variables[key] for key, name in entry["names"] if key in variables}
+    names = {source_of(one): name for name, one in found.items() if _fits(one, shapes[name])}
+    if changed := sorted(found.keys() - names.values()):
+        message = f"the saved residuals of {', '.join(changed)} are dropped: the shape has changed"
+        warnings.warn(message, stacklevel=2)
     states, key = parts[: entry["states"]], hashlib.blake2b(parts[0].data).digest()
     saved = _waiting.get(key)
     owners = {name: source for source, name in saved.names.items()} if saved else {}

@@ -67,7 +67,7 @@ class _Attempt:
         self.is_agreed: bool | None = None  # None while the opening is pending
         self.is_cancelled = False
         self.failure: Exception | None = None
-        self._plan, self.lock = plan, threading.Lock()
+        self._plan, self.lock = plan, threading.RLock()  # A signal handler may save.
         self._queued: dict[Source, Dense] = {}
         proposal = 1 + digest(plan.signature(backward.site.sources))
         self.thread = threading.Thread(

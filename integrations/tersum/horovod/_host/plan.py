@@ -47,7 +47,7 @@ class Part:
         self.places: dict[str, int] = {}  # the exchange's index of each name
         self.works: list[Work] = []  # of the present step
         self.failure = ""  # why the residuals are gone
-        self._plan = weakref.proxy(plan)
+        self._plan, self._holds_step = weakref.proxy(plan), False
 
     def close(self, reason: str) -> None:
         """Frees the exchange, and drops its residuals."""
@@ -64,13 +64,23 @@ class Part:
         """Whether a checkpoint needs an entry for it: it has residuals, or has lost them."""
         return self.exchange.is_stateful or bool(self.failure)
 
-    def fetch(self) -> list[Any]:
+    def fetch(self) -> list[memoryview]:
         """Returns this rank's state, and on rank 0 those of the others too."""
         states, missing = self.exchange.fetch()
         if missing:
             message = f"the checkpoint lacks the other ranks' residuals: {missing}"
             warnings.warn(message, stacklevel=2)
         return states
+
+    @contextlib.contextmanager
+    def holding_step(self, is_on: bool = True) -> Iterator[None]:
+        """Lets a save in the block leave out the last step, and neither wait for it nor end it."""
+        was_on, self.exchange.holds_step = self._holds_step, is_on
+        self._holds_step = is_on
+        try:
+            yield
+        finally:
+            self.exchange.holds_step = self._holds_step = was_on
 
     def saved(self) -> Saved | None:
         """Returns the state for a file of Keras, if any."""
@@ -79,11 +89,8 @@ class Part:
             if not exchange.is_stateful:
                 return Saved([], [], 1.0, {}, {}, self.failure) if self.failure else None
             self._plan.early.cancel()
-            exchange.holds_step = True  # What has left early is no part of the state.
-            try:
+            with self.holding_step():  # What has left early is no part of the state.
                 states, raw = self.fetch(), exchange.velocities()
-            finally:
-                exchange.holds_step = False
             velocities = {
                 one.name: np.frombuffer(raw[one.name], _DTYPE_NAMES[one.dtype]).reshape(one.shape)
                 for one in exchange.gradients
@@ -187,6 +194,12 @@ class Plan:
         new = sorted((s for s in sources if not self.holds(s)), key=lambda one: one.position)
         for device in dict.fromkeys(source.device for source in new):
             self._grow(self._part_of(device), [one for one in new if one.device == device])
+        lacking = [source for source in new if source.lacks_residuals]
+        if any(source.plan().exchange.remembers for source in lacking):
+            message = "training resumes without the residuals of compression: the file has none"
+            warnings.warn(message, stacklevel=2)
+        for source in lacking:
+            source.lacks_residuals = False
 
     def _part_of(self, device: Any) -> Part:
         if device not in self._growing:

@@ -90,6 +90,7 @@ class Source:
             None
         )  # returns the plan.Part that has last reduced it
         self.loaded: Any = None  # the checkpoints.Saved from which its next step goes on
+        self.lacks_residuals = False  # It was loaded from a format that has none.
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
         self.broadcast_among: set[int] | None = set()  # the ranks of its last one; None for all
         self.reductions = 0  # how often a Reducer has been given its gradient

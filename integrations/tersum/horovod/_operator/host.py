@@ -7,6 +7,7 @@ import functools
 import itertools
 import math
 import queue
+import secrets
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -17,6 +18,7 @@ import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused
 
 import tersum
 
+from .. import _job
 from .._host.calls import Array
 from . import graphs
 from .native import functions, operations
@@ -118,7 +120,8 @@ def _fail(run: int, error: BaseException) -> None:
 
 
 _nodes: weakref.WeakValueDictionary[int, _Node] = weakref.WeakValueDictionary()
-_numbers = itertools.count()
+# An imported graph has the numbers of the process that has built it, which began elsewhere.
+_numbers = itertools.count(2**24 + secrets.randbelow(2**31 - 2**25))
 
 
 def _forever(step: Callable[[], None], name: str) -> None:
@@ -150,8 +153,12 @@ def _dispatch() -> None:
 
 
 @functools.cache
-def _start_dispatching() -> None:
+def start_dispatching() -> None:
+    """Starts the thread that runs nodes, and that fails those of an imported graph."""
     _forever(_dispatch, "tersum-nodes")
+
+
+_job.watch_sets(lambda *_: start_dispatching())
 
 
 def on_host(
@@ -171,7 +178,7 @@ def on_host(
     graphs.refuse_xla()
     if graphs.is_saving():
         return graphs.stand_ins(list(outputs))
-    _start_dispatching()
+    start_dispatching()
     tensors = [tf.convert_to_tensor(tensor) for tensor in inputs]
     dtypes, number = [spec.dtype for spec in outputs], next(_numbers)
     _nodes[number] = node = _Node(function, [t.dtype for t in tensors], dtypes, process_set)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import weakref
 from typing import Any
 
@@ -38,18 +39,19 @@ _PLAIN_OPTIONS = (
 saved_reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
 
 
-def residuals_of(model: Any) -> bytes:
-    """Returns the residuals of a model's variables, or b"" if they have none."""
+def residuals_of(model: Any) -> checkpoints.Pieces:
+    """Returns the residuals of a model's variables, if they have any."""
     wait_for_steps()
-    return checkpoints.to_bytes(weights_of(model))
+    return checkpoints.to_pieces(weights_of(model))
 
 
 def _write(model: Any, make_group: Any, part_bytes: int = _PART_BYTES) -> None:
     """Writes the residuals, if any, as numbered arrays into the group that `make_group` makes."""
-    if data := residuals_of(model):
+    if pieces := residuals_of(model):
         group = make_group(RESIDUALS)
-        for number, start in enumerate(range(0, len(data), part_bytes)):
-            group[str(number)] = np.frombuffer(data, np.uint8)[start : start + part_bytes]
+        parts = (one[i : i + part_bytes] for one in pieces for i in range(0, len(one), part_bytes))
+        for number, part in enumerate(parts):
+            group[str(number)] = np.frombuffer(part, np.uint8)
 
 
 def _read(model: Any, group: Any) -> None:
@@ -60,17 +62,61 @@ def _read(model: Any, group: Any) -> None:
 
 
 def state_saved(_: None, arguments: dict[str, Any]) -> None:
-    """Adds the residuals to a .keras or .weights.h5 file, once Keras has written all weights."""
+    """Adds the residuals to a .keras or .weights.h5 file, once Keras has written all weights.
+
+    Orbax writes the weights itself, and takes the residuals as one of the model's assets.
+    """
     model, store = next(iter(arguments.values())), arguments["weights_store"]
-    if store and not arguments["inner_path"]:
+    if arguments["inner_path"]:
+        return
+    if store:
         _write(model, store.make, int(min(_PART_BYTES, getattr(store, "max_shard_size", np.inf))))
+    elif (assets := arguments["assets_store"]) and (pieces := residuals_of(model)):
+        with open(os.path.join(assets.working_dir, RESIDUALS), "wb") as file:
+            file.writelines(pieces)
 
 
 def state_loaded(_: None, arguments: dict[str, Any]) -> None:
-    """Takes the residuals from such a file, once Keras has read all weights."""
+    """Takes the residuals from where state_saved() has put them, once Keras has read the rest."""
     model, store = next(iter(arguments.values())), arguments["weights_store"]
-    if store and not arguments["inner_path"]:
+    if arguments["inner_path"]:
+        return
+    if store:
         _read(model, store.get(RESIDUALS))
+    elif assets := arguments["assets_store"]:
+        path = os.path.join(assets.working_dir, RESIDUALS)
+        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+            checkpoints.from_bytes(file.read(), weights_of(model))
+
+
+def tree_set(_: None, arguments: dict[str, Any]) -> None:
+    """Notes that set_state_tree() has loaded weights. Its tree has no place for residuals."""
+    if "trainable_variables" in arguments["state_tree"]:
+        checkpoints.note_load_without_residuals(arguments["self"].trainable_variables)
+
+
+def _root_of(weights: Any) -> Any:
+    """Returns the group of an .h5 file that has all of a model, given that with its weights."""
+    return weights.parent if weights.name.endswith("/model_weights") else weights
+
+
+def h5_weights_saved(_: None, arguments: dict[str, Any]) -> None:
+    """Adds the residuals to a file of the older format, .h5, with or without the whole model."""
+    group, model, *_rest = arguments.values()
+    _write(model, _root_of(group).create_group)
+
+
+def h5_weights_loaded(_: None, arguments: dict[str, Any]) -> None:
+    """Takes the residuals from such a file."""
+    group, model, *_rest = arguments.values()
+    _read(model, _root_of(group).get(RESIDUALS, {}))
+
+
+def h5_layers_loaded(_: None, arguments: dict[str, Any]) -> None:
+    """Notes that layers were loaded by name, which does not tell whose the residuals are."""
+    group, model, *_rest = arguments.values()
+    if RESIDUALS in _root_of(group):
+        checkpoints.note_load_without_residuals(weights_of(model, "trainable_weights"))
 
 
 def _opened(file: Any, mode: str) -> Any:
@@ -80,19 +126,15 @@ def _opened(file: Any, mode: str) -> Any:
 
 
 def h5_saved(_: None, arguments: dict[str, Any]) -> None:
-    """Adds the residuals and the options to a file of the older format, .h5."""
-    model = arguments["model"]
-    with _opened(arguments["filepath"], "a") as file:
-        if RESIDUALS not in file:  # or the user has declined to overwrite it
-            _write(model, file.create_group)
-        if options := options_of(model):
+    """Adds the options to the .h5 file of a whole model."""
+    if options := optimizers_described(arguments["model"]):
+        with _opened(arguments["filepath"], "a") as file:
             file.attrs[OPTIONS] = json.dumps(options)
 
 
 def h5_loaded(model: Any, arguments: dict[str, Any]) -> None:
-    """Takes the residuals and the options from such a file."""
+    """Takes the options from such a file."""
     with _opened(arguments["filepath"], "r") as file:
-        _read(model, file.get(RESIDUALS, {}))
         distribute_again(model, json.loads(file.attrs.get(OPTIONS, "null")))
 
 
@@ -108,12 +150,6 @@ def _described(optimizer: Any, model: Any) -> dict[str, Any]:
         "local": [index for index, source in enumerate(sources) if source in reducer.local],
         "ranks": None if is_global else options.process_set.ranks,
     }
-
-
-def options_of(model: Any) -> dict[str, Any] | None:
-    """Describes a model's optimizer, if that is distributed."""
-    optimizer = getattr(model, "optimizer", None)
-    return _described(optimizer, model) if isinstance(optimizer, Distributed) else None
 
 
 def _note_saved(optimizer: Any, model: Any, saved: dict[str, Any] | None) -> None:
@@ -157,11 +193,6 @@ def _set_made(number: int, members: Any) -> None:
 _job.watch_sets(_set_made)
 
 
-def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
-    """Distributes a loaded model's optimizer as options_of() has described it."""
-    _note_saved(getattr(model, "optimizer", None), model, saved)
-
-
 def with_members(optimizers: dict[str, Any]) -> dict[str, Any]:
     """Adds the members of each MultiOptimizer to the result of optimizers_of()."""
     members = {
@@ -172,31 +203,42 @@ def with_members(optimizers: dict[str, Any]) -> dict[str, Any]:
     return {**optimizers, **members}
 
 
-def model_described(config: Any, arguments: dict[str, Any]) -> None:
-    """Notes all distributed optimizers of a model in its .keras file. A GAN has several."""
-    model = arguments["obj"]
+def optimizers_described(model: Any) -> dict[str, Any]:
+    """Describes all distributed optimizers of a model, by their paths. A GAN has several."""
     found = with_members(optimizers_of(model)) if hasattr(model, "compile") else {}
-    saved = {path: _described(o, model) for path, o in found.items() if isinstance(o, Distributed)}
-    if saved:
+    return {path: _described(o, model) for path, o in found.items() if isinstance(o, Distributed)}
+
+
+def distribute_again(model: Any, saved: dict[str, Any] | None) -> None:
+    """Distributes a loaded model's optimizers as optimizers_described() has described them."""
+    if not saved:
+        return
+    if "sparse_as_dense" in saved:  # Until 2.0.0 most formats described only this one.
+        saved = {"optimizer": saved}
+    for path, optimizer in with_members(optimizers_of(model)).items():
+        _note_saved(optimizer, model, saved.get(path))
+
+
+def model_described(config: Any, arguments: dict[str, Any]) -> None:
+    """Notes the distributed optimizers of a model in its description, as in a .keras file."""
+    if saved := optimizers_described(arguments["obj"]):
         config[OPTIONS] = saved
 
 
 def model_rebuilt(model: Any, arguments: dict[str, Any]) -> None:
     """Distributes the optimizers that model_described() has noted."""
-    if saved := arguments["config"].get(OPTIONS):
-        for path, optimizer in with_members(optimizers_of(model)).items():
-            _note_saved(optimizer, model, saved.get(path))
+    distribute_again(model, arguments["config"].get(OPTIONS))
 
 
 def compile_config_made(config: Any, arguments: dict[str, Any]) -> None:
-    """Notes in the result of get_compile_config() how the optimizer is distributed."""
-    options = options_of(arguments["self"])
-    if options and isinstance(config, dict) and isinstance(config.get("optimizer"), dict):
-        config["optimizer"] = {**config["optimizer"], OPTIONS: options}
+    """Notes in the result of get_compile_config() how the optimizers are distributed."""
+    if isinstance(config, dict) and isinstance(config.get("optimizer"), dict):
+        if saved := optimizers_described(arguments["self"]):
+            config["optimizer"] = {**config["optimizer"], OPTIONS: saved}
 
 
 def compile_config_used(_: None, arguments: dict[str, Any]) -> None:
-    """Distributes the optimizer that compile_from_config() has made, if the saved one was so."""
+    """Distributes the optimizers that compile_from_config() has made, if the saved ones were so."""
     described = arguments["config"].get("optimizer")
     if isinstance(described, dict):
         distribute_again(arguments["self"], described.get(OPTIONS))

@@ -167,8 +167,8 @@ def load_model(
     """Loads a model, and distributes its optimizers with their state and their saved options.
 
     Unlike Keras's own loading, it also distributes optimizers that were saved plain. In a job of
-    several ranks, Keras's loading and copying distribute those that were, even before init(). In a
-    .keras file that includes optimizers in the model's attributes, and those of a MultiOptimizer.
+    several ranks, Keras's loading and copying distribute those that were, even before init(). That
+    includes optimizers in the model's attributes, and those of a MultiOptimizer.
     A process set is found by its ranks, and a compressor class of your own becomes
     Compression.none. To train such a model on one rank alone, compile it with a plain optimizer.
     A copy of an optimizer alone stays distributed.

@@ -199,6 +199,11 @@ def _patch_files(package: Any, is_keras_3: bool) -> None:
     library = importlib.import_module(f"{sources}.{older}")
     _after(library, "save_model_to_hdf5", _files.h5_saved)
     _after(library, "load_model_from_hdf5", _files.h5_loaded)
+    _after(library, "save_weights_to_hdf5_group", _files.h5_weights_saved)
+    _after(library, "load_weights_from_hdf5_group", _files.h5_weights_loaded)
+    _after(library, "load_weights_from_hdf5_group_by_name", _files.h5_layers_loaded)
+    if hasattr(package.Model, "set_state_tree"):
+        _after(package.Model, "set_state_tree", _files.tree_set)
     if package.backend.backend() == "tensorflow":
         from . import _trackable
 
@@ -225,6 +230,12 @@ def _patch(package: Any) -> None:
     for kind in [scaler] if is_keras_3 else scaler.__subclasses__():
         _after(kind, "__init__", _scaler_made)
         _after(kind, "scale_loss" if is_keras_3 else "get_scaled_loss", _loss_scaled)
+
+
+def patch_saver(saver: Any, saved: Callable[..., None], restored: Callable[..., None]) -> None:
+    """Calls these after each save() and restore() of tf.compat.v1's Saver."""
+    _after(saver, "save", saved)
+    _after(saver, "restore", restored)
 
 
 def install() -> None:

@@ -1,7 +1,7 @@
 """Keeps a model's residuals in TensorFlow's own formats.
 
 In a checkpoint they are one more child of the model. A SavedModel of tf-keras has them, and the
-optimizer's options, as files in assets.extra, which TensorFlow leaves to others.
+optimizers' options, as files in assets.extra, which TensorFlow leaves to others.
 """
 
 from __future__ import annotations
@@ -11,13 +11,16 @@ import functools
 import json
 import os
 import weakref
+from collections.abc import Sequence
 from typing import Any
 
 import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused-ignore]
 
 from .._host import checkpoints
 from ._backend import weights_of
-from ._files import OPTIONS, RESIDUALS, distribute_again, options_of, residuals_of
+from ._files import OPTIONS, RESIDUALS, distribute_again, optimizers_described, residuals_of
+
+_WRITTEN_BYTES = 1 << 24  # GFile copies what it is given.
 
 
 class _Residuals(tf.train.experimental.PythonState):
@@ -27,7 +30,10 @@ class _Residuals(tf.train.experimental.PythonState):
         self._model = weakref.ref(model)
 
     def serialize(self) -> str:
-        return base64.b64encode(residuals_of(self._model())).decode()
+        try:
+            return base64.b64encode(b"".join(residuals_of(self._model()))).decode()
+        except MemoryError as error:
+            return base64.b64encode(checkpoints.failure_entry(error)).decode()
 
     def deserialize(self, string_value: str) -> None:
         def load() -> bool:
@@ -76,26 +82,36 @@ def _extra(folder: Any, name: str) -> str:
     return os.path.join(os.fspath(folder), "assets.extra", name)
 
 
+def write_file(path: str, pieces: Sequence[Any]) -> None:
+    """Writes these buffers on any file system of TensorFlow. Without any it removes the file."""
+    if pieces:
+        tf.io.gfile.makedirs(os.path.dirname(path) or ".")
+        with tf.io.gfile.GFile(path, "wb") as file:
+            for piece in pieces:
+                for start in range(0, len(piece), _WRITTEN_BYTES):
+                    file.write(bytes(piece[start : start + _WRITTEN_BYTES]))
+    elif tf.io.gfile.exists(path):
+        tf.io.gfile.remove(path)
+
+
+def read_file(path: str) -> bytes:
+    """Returns what write_file() has written."""
+    if not tf.io.gfile.exists(path):
+        return b""
+    with tf.io.gfile.GFile(path, "rb") as file:
+        return bytes(file.read())
+
+
 def saved_model_written(_: None, arguments: dict[str, Any]) -> None:
     """Adds the residuals and the options to a SavedModel, in place of those of an earlier one."""
-    model = arguments["model"]
-    options = options_of(model)
-    for name, data in (RESIDUALS, residuals_of(model)), (OPTIONS, options and json.dumps(options)):
-        path = _extra(arguments["filepath"], name)
-        if data:
-            tf.io.gfile.makedirs(os.path.dirname(path))
-            with tf.io.gfile.GFile(path, "wb") as file:
-                file.write(data)
-        elif tf.io.gfile.exists(path):
-            tf.io.gfile.remove(path)
+    model, folder = arguments["model"], arguments["filepath"]
+    write_file(_extra(folder, RESIDUALS), residuals_of(model))
+    options = optimizers_described(model)
+    write_file(_extra(folder, OPTIONS), [json.dumps(options).encode()] if options else [])
 
 
 def saved_model_read(model: Any, arguments: dict[str, Any]) -> None:
     """Takes the residuals and the options from a SavedModel."""
-    found = {}
-    for name in RESIDUALS, OPTIONS:
-        if tf.io.gfile.exists(path := _extra(arguments["path"], name)):
-            with tf.io.gfile.GFile(path, "rb") as file:
-                found[name] = file.read()
-    checkpoints.from_bytes(found.get(RESIDUALS, b""), weights_of(model))
-    distribute_again(model, json.loads(found.get(OPTIONS, "null")))
+    folder = arguments["path"]
+    checkpoints.from_bytes(read_file(_extra(folder, RESIDUALS)), weights_of(model))
+    distribute_again(model, json.loads(read_file(_extra(folder, OPTIONS)) or "null"))

@@ -13,7 +13,7 @@ Example:
 
 # ruff: noqa: F401, F403
 from .._common import *
-from . import compression, elastic, functions, util
+from . import _saver, compression, elastic, functions, util
 from ._gradients import (
     DistributedGradientTape,
     DistributedOptimizer,

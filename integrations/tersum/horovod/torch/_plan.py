@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -22,11 +23,12 @@ from tersum._velocity import load_velocities, velocities_of
 
 from .. import _job
 from .._host.calls import Array
+from .._host.checkpoints import report_failure
 from .._host.plan import Part, Plan
 from .._host.replicas import Replicas
 from .._host.vote import Vote
 from .._objects import allgather_object, broadcast_object
-from ._checkpoints import NOTHING, RESIDUALS, Residuals, as_bytes, residuals_of
+from ._checkpoints import NOTHING, Residuals, as_bytes, is_snapshot
 from ._gradients import Options
 from ._loss_scale import LossScale
 from .compression import Spec
@@ -88,6 +90,7 @@ class OptimizerPlan(Plan):
         self.is_spec = isinstance(options.compression, Spec)
         self.is_in_flight = False  # The reducer has a step that is not complete.
         self.loaded: Residuals | None = None  # what the next step goes on from
+        self._lacks_residuals = False  # It has loaded a state without any.
         self.held: dict[str, torch.Tensor] = {}  # see Residuals
         self.watch: LoopWatch | None = None
         self.loss_scale = LossScale()
@@ -156,6 +159,10 @@ class OptimizerPlan(Plan):
             is_first = self._options.process_set.rank() == 0
             self.watch = LoopWatch(self._model, [self._optimizer()], is_first)
             self.watch.judge(None)
+            if self._lacks_residuals:
+                message = "training resumes without the residuals of compression: the file has none"
+                warnings.warn(message, stacklevel=2)
+        self._lacks_residuals = False
         self.loss_scale.listen(self.has_state or self.watch is not None)
 
     def _commit(self, part: Part) -> None:
@@ -190,43 +197,72 @@ class OptimizerPlan(Plan):
             self._rank = _job.rank()
         return self._rank
 
-    def take_loaded(self) -> bool:
-        """Moves what the first parameter group has to `loaded`. Returns whether that has state."""
-        saved = self._optimizer().param_groups[0].pop(RESIDUALS, None)
-        if saved is None or not self.is_spec:
+    @property
+    def needs_entry(self) -> bool:
+        """Whether a checkpoint has anything to hold."""
+        return self.has_state or self.is_stateless or bool(self.loaded and self.loaded.exchanges)
+
+    def note_load(self, loaded: Residuals | None) -> bool:
+        """Lets the next step go on from `loaded`, or from zero. Returns whether that has state."""
+        if not self.is_spec:
             return False
-        self.loaded = loaded = residuals_of(saved, self.rank)
+        nothing = NOTHING._replace(is_snapshot=is_snapshot())
+        self.loaded = loaded or (nothing if self.has_state else None)
+        self._lacks_residuals = loaded is None and not is_snapshot()
+        if loaded is None:
+            return False
         if loaded.failure:
             message = f"training resumes without the residuals of compression: {loaded.failure}"
             warnings.warn(message, stacklevel=2)
         return any(about(as_bytes(state)).has_state for state in loaded.exchanges)
 
-    def save(self, is_snapshot: bool) -> Residuals:
+    def forget_loaded(self) -> None:
+        """Takes back note_load()."""
+        self.loaded, self._lacks_residuals = None, False
+
+    def save(self, is_snapshot: bool, fetches: bool = False) -> Residuals:
         """Returns the state in host memory, or else `loaded`. Any rank may call it alone.
 
-        is_snapshot: whether it stays in this process. If not, the first rank of the process set
-            fetches the other ranks' residuals, or warns that it cannot.
+        A checkpoint has the state of the last applied update, wherever the training stands.
+
+        is_snapshot: whether it stays in this process.
+        fetches: whether, for a checkpoint, the first rank of the process set fetches the other
+            ranks' residuals, or warns that it cannot.
         """
         try:
             with self.lock:
-                saved = self.loaded or self._read(is_snapshot)
-        except tersum.Error as error:
-            warnings.warn(f"the checkpoint lacks the residuals: {error}", stacklevel=2)
-            saved = NOTHING._replace(failure=str(error), is_snapshot=is_snapshot)
+                saved = self.loaded or self._read(is_snapshot, fetches and not is_snapshot)
+        except (tersum.Error, MemoryError) as error:
+            saved = NOTHING._replace(failure=report_failure(error), is_snapshot=is_snapshot)
         if saved.is_snapshot and _job.is_initialized() and self._job is not _job.job():
             saved = saved._replace(size=0)
         return saved._replace(is_snapshot=is_snapshot and saved.is_snapshot)
 
-    def _read(self, is_snapshot: bool) -> Residuals:
-        if not self.parts or not self.is_spec:
+    def _is_undecided(self) -> bool:
+        """Returns whether the exchanges' last step is under way, or may yet be undone."""
+        if self.watch is not None and self.watch.has_state:
+            return self.watch.may_undo
+        return self.is_in_flight
+
+    def _is_sending(self, part: Part) -> bool:
+        """Returns whether an exchange without state may be in a step. The watch does not see it."""
+        return self.is_in_flight and not part.exchange.is_stateful
+
+    def _read(self, is_snapshot: bool, fetches: bool) -> Residuals:
+        if not (self.is_spec and self.parts and all(p.exchange.gradients for p in self.parts)):
             return NOTHING._replace(is_snapshot=is_snapshot)
         states, velocities = [], {}
         with self.early.paused():
+            holds = not is_snapshot and self._is_undecided()
+            if holds and any(p.exchange.remembers and p.exchange.unapplied > 1 for p in self.parts):
+                message = "the checkpoint's residuals include passes that no step has applied yet"
+                warnings.warn(f"{message}: save after optimizer.step()", stacklevel=2)
             for part in self.parts:
-                is_local = is_snapshot or not part.exchange.is_stateful
-                saved = [part.exchange.save()] if is_local else part.fetch()
+                with part.holding_step(holds or self._is_sending(part)):
+                    is_local = not (fetches and part.exchange.is_stateful)
+                    saved: Sequence[Any] = [part.exchange.save()] if is_local else part.fetch()
+                    velocities.update(velocities_of(part.exchange))
                 states.append([torch.frombuffer(one, dtype=torch.uint8) for one in saved])
-                velocities.update(velocities_of(part.exchange))
         first = about(as_bytes(states[0][0]))
         return Residuals(
             first.size,
@@ -268,7 +304,10 @@ class OptimizerPlan(Plan):
         self._include([one for one in sources if one.takes_exchange and one.name in names])
         for part, saved in zip(self.parts, states if holder >= 0 else ()):
             self._load(part.exchange, saved, common, are_snapshots and not is_exact)
-        self.held, self.loaded = dict(common.held), None
+        sizes = {one.name: math.prod(one.shape) for one in sources}
+        self.held = {k: one for k, one in common.held.items() if sizes.get(k) == one.numel()}
+        self.loaded = None
+        self._lacks_residuals &= holder < 0 or are_snapshots
         if common.is_stateless and common.is_snapshot:
             self._model.drop_state()
 

@@ -22,6 +22,7 @@ from .._host.early import Backward, Site
 from .._host.sources import Sparse
 from .._host.vote import Vote
 from ..common.exceptions import HorovodInternalError
+from ._checkpoints import Residuals, drop_from_groups, residuals_in_groups
 from ._gradients import Gradient, NamedCalls, Options, Parameter, layout_of, or_zeros
 from ._plan import OptimizerPlan
 
@@ -130,8 +131,19 @@ class Reducer(reducer.Reducer):
         self.group_of.update({member: (member,) for member in self.group_of[parameter]})
 
     def take_loaded(self) -> None:
-        """Takes the residuals that load_state_dict() has left in the optimizer, if any."""
-        if self.plan.take_loaded() and not self._is_needed and self.options.process_set.included():
+        """Takes the residuals that the plain optimizer has loaded, if any."""
+        optimizer = self._optimizer()
+        if (loaded := residuals_in_groups(optimizer, self.plan.rank)) is not None:
+            self.note_load(loaded)
+        drop_from_groups(optimizer)
+
+    def note_load(self, loaded: Residuals | None) -> None:
+        """Lets the next step go on from these residuals, or from none."""
+        if (
+            self.plan.note_load(loaded)
+            and not self._is_needed
+            and self.options.process_set.included()
+        ):
             self._is_needed = True  # A lone rank delivers them too.
             self.adopt(take_over=True)
 

@@ -5,7 +5,7 @@ import torch
 from tersum._tensors import as_real, store
 
 from .. import _objects
-from ._checkpoints import RESIDUALS, residuals_of
+from ._checkpoints import GROUP_KEYS, drop_from_groups, residuals_in_groups
 from ._reducer import broadcasting
 from .mpi_ops import broadcast_async_, global_process_set, rank, synchronize
 
@@ -39,18 +39,16 @@ def _empty_state(parameter, shape, dtype, on_cpu):
 
 def _checkpoint_steps(optimizer):
     """The steps of the checkpoint whose residuals an optimizer has loaded and not yet used, or None."""
-    loaded = None
-    if RESIDUALS in optimizer.param_groups[0]:
-        loaded = residuals_of(optimizer.param_groups[0][RESIDUALS], rank())
-    elif hasattr(optimizer, "_reducer"):
+    loaded = residuals_in_groups(optimizer, rank())
+    if loaded is None and hasattr(optimizer, "_reducer"):
         loaded = optimizer._reducer.plan.loaded
     return None if loaded is None or loaded.is_snapshot else loaded.steps
 
 
 def _forget_checkpoint(optimizer):
-    optimizer.param_groups[0].pop(RESIDUALS, None)
+    drop_from_groups(optimizer)
     if hasattr(optimizer, "_reducer"):
-        optimizer._reducer.plan.loaded = None
+        optimizer._reducer.plan.forget_loaded()
 
 
 def broadcast_optimizer_state(optimizer, root_rank, model=None):
@@ -67,7 +65,7 @@ def broadcast_optimizer_state(optimizer, root_rank, model=None):
         if not optimizer.state and parameter.requires_grad and parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)  # programs expect that of an optimizer without state
     described = {place: (value.shape, value.dtype, value.is_cpu) for place, value in tensors.items()}
-    options = [{key: value for key, value in group.items() if key not in ("params", RESIDUALS)} for group in optimizer.param_groups]
+    options = [{key: value for key, value in group.items() if key not in ("params", *GROUP_KEYS)} for group in optimizer.param_groups]
     steps = _checkpoint_steps(optimizer)
     described, others, options, root_steps = broadcast_object((described, others, options, steps), root_rank, "optimizer")
     if steps not in (None, root_steps):  # the next step hands out whatever a rank has loaded

@@ -17,7 +17,7 @@ from .._compression import is_overruled
 from .._host.replicas import Replicas
 from .._host.sources import Source
 from ..common.exceptions import HorovodInternalError
-from ._checkpoints import RESIDUALS, LazyResiduals
+from . import _checkpoints
 from ._gradients import Options
 from ._plan import REMEDY
 from ._reducer import Reducer
@@ -67,6 +67,8 @@ class _DistributedOptimizer(_Distributed):
         options = Options(compression, sparse_as_dense, op, 1.0, process_set, False)
         self._reducer = Reducer(self, self._parameter_names, options, predivide)
         self._reducer.group_of.update(self._form_groups(groups))
+        if self._reducer.plan.is_spec:
+            _checkpoints.follow_distributed_checkpoints()
 
     def add_param_group(self, param_group):
         super().add_param_group(param_group)
@@ -152,20 +154,18 @@ class _DistributedOptimizer(_Distributed):
         super().zero_grad(set_to_none)
 
     def state_dict(self):
-        """With Compression.spec() it gets the residuals when it is pickled or copied. Any rank may do that alone."""
+        """If the compressor has residuals, it gets them when it is pickled or copied. Any rank may do that alone, at any time."""
         state = super().state_dict()
-        if self._reducer.plan.is_spec:
-            if self._reducer.step is None:
-                self._reducer.take_loaded()
-            # Each rank has a key of its own, for torch.distributed.checkpoint.
-            state["param_groups"][0][RESIDUALS] = {f"rank{self._reducer.plan.rank}": LazyResiduals(self._reducer.plan.save)}
+        _checkpoints.add_entry(state, [self])
         return state
 
     def load_state_dict(self, state_dict):
         """Gradients that are on their way are forgotten."""
         self._reducer.abandon()
         super().load_state_dict(state_dict)
-        self._reducer.take_loaded()
+        loaded = _checkpoints.residuals_in(state_dict, self, self._reducer.plan.rank)
+        _checkpoints.drop_from_groups(self)
+        self._reducer.note_load(loaded)
 
     def keep_residuals(self):
         """There is no need for it: residuals go on in the next job of this process, and state_dict() has them."""

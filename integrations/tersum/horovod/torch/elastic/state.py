@@ -7,7 +7,7 @@ import torch
 
 from ... import _elastic
 from ...common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
-from .._checkpoints import SNAPSHOT
+from .._checkpoints import snapshots
 from ..functions import broadcast_object, broadcast_optimizer_state, broadcast_parameters
 from ..mpi_ops import init, shutdown
 from .sampler import ElasticSampler
@@ -49,14 +49,16 @@ class TorchState:
             raise HostsUpdatedInterrupt()
 
     def save(self):
-        self._saved = {name: copy.deepcopy(_content(getattr(self, name)), {SNAPSHOT: True}) for name in self._names}
+        with snapshots():
+            self._saved = {name: copy.deepcopy(_content(getattr(self, name))) for name in self._names}
 
     def restore(self):
         """Returns to the last commit."""
         for name, content in self._saved.items():
             value = getattr(self, name)
             if _has_state(value):
-                value.load_state_dict(copy.deepcopy(content))
+                with snapshots():
+                    value.load_state_dict(copy.deepcopy(content))
             else:
                 setattr(self, name, copy.deepcopy(content))
 
