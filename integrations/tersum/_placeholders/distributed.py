@@ -114,7 +114,7 @@ def _clear(value: Any, path: Path, stored: Mapping[str, Any]) -> None:
             _clear(one, (*path, key), stored)
 
 
-def _holder_at(state: Any, path: Path) -> Any:
+def holder_at(state: Any, path: Path) -> Any:
     """Returns the dict at `path` in a state, or None if the program does not load that part."""
     for step in path:
         if isinstance(state, Mapping):
@@ -136,7 +136,7 @@ def _on_load(_: Any, state_dict: Any, metadata: Any = None, *__: Any, **___: Any
         if is_ours and RANK.fullmatch(str(path[-1])):
             found.setdefault(path[:-2], []).append(path[-1])
     for path, keys in found.items():
-        holder = _holder_at(state_dict, path)
+        holder = holder_at(state_dict, path)
         if holder is not None and not holder.get(KEY):
             holder[KEY] = dict.fromkeys([_own_key()] if _own_key() in keys else keys)
 

@@ -1,7 +1,8 @@
 """tersum.torch.DeMo: its mathematics, its bytes and its checkpoints."""
 
+import copy
 import io
-import warnings
+from pathlib import Path
 
 import pytest
 import tersum.torch as tt
@@ -131,10 +132,46 @@ def test_it_resumes_bit_for_bit(job, device, tmp_path):
         job(resume, tmp_path, ranks=4, hosts="aabb")
 
 
-def save_all(rank):
+def walked(value):
+    if isinstance(value, dict):
+        return {key: walked(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return list(map(walked, value))
+    return value.cpu().clone() if isinstance(value, torch.Tensor) else value
+
+
+def saved_by_rank_0(rank):
+    """The other ranks go on to their next step."""
+    model, optimizer = make(rank)
+    files = []
+    for step, way in enumerate([dict, copy.deepcopy, walked], 1):
+        train(model, optimizer, rank, [step])
+        if rank.rank == 0:
+            files.append([copy.deepcopy(model.state_dict()), way(optimizer.state_dict())])
+            files[0] = through_a_file(files[0])
+    train(model, optimizer, rank, range(4, 6))
+    files = [through_a_file(walked(files))]
+    dist.broadcast_object_list(files)
+    for step, (of_model, of_optimizer) in enumerate(files[0], 1):
+        again, resumed = make(rank, 1)
+        again.load_state_dict(of_model)
+        if rank.rank == 0 or step > 1:  # Before the first step, one rank's load is enough.
+            resumed.load_state_dict(of_optimizer)
+        train(again, resumed, rank, range(step + 1, 6))
+        assert torch.equal(weights(again), weights(model)), step
+
+
+def test_the_file_of_rank_0_has_all_momenta(job, capfd):
+    job(saved_by_rank_0, ranks=3)
+    assert "momenta" not in capfd.readouterr().err
+
+
+def save_all(rank, folder):
     model, optimizer = make(rank)
     train(model, optimizer, rank, range(3))
-    every, own = optimizer.state_dict(all_ranks=True), optimizer.state_dict()
+    dcp.save({"optimizer": optimizer}, checkpoint_id=folder)
+    every, own = optimizer.state_dict(all_ranks=True), through_a_file(optimizer.state_dict())
+    dist.barrier()
     return through_a_file(model.cpu().state_dict()), every, own
 
 
@@ -143,28 +180,25 @@ def go_on(rank, model_state, *states):
     for state in states:
         model, optimizer = make(rank)
         model.load_state_dict(model_state)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            if state is not None:
-                optimizer.load_state_dict(state)
+        if isinstance(state, Path):
+            dcp.load({"optimizer": optimizer}, checkpoint_id=state)
+        elif state is not None:
+            optimizer.load_state_dict(state)
         train(model, optimizer, rank, range(3, 5))
-        results.append((weights(model), [str(warning.message) for warning in caught]))
+        results.append(weights(model))
     return results
 
 
-def test_other_ranks_take_on_the_momenta_of_all_or_say_that_they_have_none(job):
-    model, every, own = job(save_all)[0]
-    ranks = job(go_on, model, every, own, None, ranks=3)
-    for with_all, with_one, with_none in ranks:
-        assert not with_all[1]
-        assert torch.equal(with_all[0], ranks[0][0][0])
-        assert not torch.equal(with_all[0], with_none[0])
-        assert "those of rank 0 of 2" in with_one[1][0]
-        assert torch.equal(with_one[0], with_none[0])
-    (first,), (second,) = job(go_on, model, own)
-    assert torch.equal(first[0], second[0])
-    assert not first[1]
-    assert "start from zero on rank 1 of 2" in second[1][0]
+def test_other_ranks_take_on_the_momenta_of_all_or_say_which_they_lack(job, tmp_path, capfd):
+    (model, every, of_0), (_, _, of_1) = job(save_all, tmp_path)
+    without = {key: one for key, one in every.items() if key != "tersum"}
+    ranks = job(go_on, model, every, of_0, tmp_path, of_1, without, None, ranks=3)
+    for *whole, with_one, with_none, fresh in ranks:
+        assert all(torch.equal(one, ranks[0][0]) for one in whole)
+        assert torch.equal(with_none, fresh)
+        assert not any(torch.equal(with_one, other) for other in (whole[0], fresh))
+    lines = [line for line in capfd.readouterr().err.splitlines() if "momenta" in line]
+    assert len(lines) == 2 and "rank 0" in lines[0] and "the checkpoint lacks them" in lines[1]
 
 
 def step_on_both_devices(rank):

@@ -224,7 +224,7 @@ def lose_a_rank(rank):
     with pytest.raises(dist.DistBackendError, match="rank 1"):
         train(model, optimizer, rank, [1])
     assert torch.equal(weights(model), before)
-    assert optimizer.state_dict()["state"][0]["momenta of rank 0"]
+    assert [one["rank"] for one in copy.deepcopy(optimizer.state_dict())["tersum"]["0"]] == [0]
 
 
 def test_a_dead_rank_is_an_error_and_the_state_can_still_be_saved(job):

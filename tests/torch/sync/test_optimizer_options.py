@@ -1,7 +1,6 @@
 """The options and limits of MuonAdamW and DeMo."""
 
 import math
-from types import SimpleNamespace
 
 import pytest
 import tersum.torch as tt
@@ -9,7 +8,6 @@ import torch
 from demo_support import _newton_schulz
 from sync_support import mlp, train
 from tersum.torch._optim import agreement, demo, muon
-from tersum.torch._optim.momenta import Momenta
 from torch import nn
 
 
@@ -110,26 +108,6 @@ def test_demo_orthogonalizes_by_the_dimensions_above_size_1():
 
 
 @pytest.mark.parametrize(
-    ("saved", "chosen"),
-    [
-        ([(0, 3), (1, 3), (2, 3)], [(1, 3)]),
-        ([(1, 2), (0, 2)], [(0, 2), (1, 2)]),
-        ([(0, 1)], [(0, 1)]),
-        ([(1, 2)], []),
-        ([(0, 3), (2, 3)], []),
-    ],
-)
-def test_rank_1_of_3_loads_its_own_momenta_or_those_of_a_whole_job(saved, chosen):
-    momenta = Momenta(SimpleNamespace(rank=1, size=3))
-    items = [(rank, size, torch.tensor([rank], dtype=torch.uint8)) for rank, size in saved]
-    found = [(rank, size, data.item()) for rank, size, data in momenta.choose(items)]
-    assert found == [(rank, size, rank) for rank, size in chosen]
-    if chosen:
-        with pytest.raises(ValueError, match="not uint8"):
-            momenta.choose([(rank, size, data.float()) for rank, size, data in items])
-
-
-@pytest.mark.parametrize(
     ("changed", "words"),
     [
         ({"settings": []}, "updates a with lr=1, but rank 2 updates nothing more"),
@@ -157,7 +135,10 @@ def demo_in_programs(rank):
         optimizer.step()
     assert [optimizer.statistics()[name] for name in ("steps", "skipped_steps")] == [3, 1]
     assert [optimizer.state[one]["step"] for one in (model[2].bias, outside)] == [2, 0]
-    assert f"momenta of rank {rank.rank}" in optimizer.state_dict()["state"][2]
+    cast = optimizer.state_dict(all_ranks=True)
+    cast["tersum"]["0"][0]["momenta"] = cast["tersum"]["0"][0]["momenta"].float()
+    with pytest.raises(ValueError, match="not uint8"):
+        optimizer.load_state_dict(cast)
 
     group = optimizer.param_groups[0]
     for name, other in ("weight_decay", 0.5), ("update", "orthogonal"), ("k", 8), ("beta", 0.5):

@@ -20,20 +20,21 @@ from torch import Tensor, nn
 
 from ... import _devices, _patches
 from ..._library import PeerLost, Timeout
+from ..._placeholders import KEY
 from .. import _agreement, _replicas
+from .._checkpoints.replicas import from_bytes, to_bytes
 from .._compress import is_compressed
 from .._elastic.job import refuse_demo
 from .._errors import as_in_pytorch
 from .._groups import Members, all_gather_bytes, backend_of
-from .._sync import state as _state
 from .._sync.hooks import hooks_of
 from .._sync.local_gradients import LocalGradients
 from .._wrappers import parameters_of, unwrap_optimizer
+from . import checkpoints
 from .agreement import Agreement, DisagreementError
-from .momenta import INSIDE_STEP, Entry, Momenta
+from .momenta import Entry, Momenta
 from .muon import orthogonalized
 
-_MOMENTA = "momenta of rank "
 _CHOICES = {"update": ("sign", "orthogonal"), "average": ("senders", "all")}
 _LIMITS = {"lr": math.inf, "weight_decay": math.inf, "beta": 1, "alpha": 1}
 
@@ -165,6 +166,7 @@ class DeMo(torch.optim.Optimizer):
         self._patches = [
             _patches.SCALED_STEP.add_method(self._before_scaled_step),
             _patches.BEFORE_STEP.add_method(self._before_any_step),
+            *checkpoints.follow(self, self._momenta),
         ]
 
     @as_in_pytorch
@@ -382,51 +384,35 @@ class DeMo(torch.optim.Optimizer):
 
     @as_in_pytorch
     def state_dict(self, all_ranks: bool = False) -> dict[str, Any]:
-        """Returns the optimizer's state with this rank's momenta, so each rank saves its own.
+        """Returns the optimizer's state, which gains the momenta when it is saved or copied.
 
-        all_ranks: if True, the state has the momenta of all ranks, and all ranks must make the
-            call. One file is then enough, and it can be loaded with another number of ranks.
+        Rank 0 then fetches those of the other ranks. So its file is enough, and can be loaded with
+        another number of ranks.
+
+        all_ranks: if True, every rank gets the momenta of all at once, and all must make the call.
 
         Example:
 
-            state = optimizer.state_dict(all_ranks=True)
             if dist.get_rank() == 0:
-                torch.save(state, "optimizer.pt")
+                torch.save(optimizer.state_dict(), "optimizer.pt")
         """
-        # torch.distributed.checkpoint keeps one value of a key that several ranks have, takes a
-        # tuple as one item of any size, and knows only states of parameters that are trained.
-        momenta = {f"{_MOMENTA}{dist.get_rank()}": tuple(self._momenta.save())}
-        if all_ranks:
-            momenta = _state.merge(all_gather_bytes(self._backend, _state.to_bytes(momenta)))
         state = super().state_dict()
-        first = next((i for i, p in enumerate(parameters_of(self)) if p.requires_grad), 0)
-        state["state"][first] = {**state["state"].get(first, {}), **momenta}
+        if all_ranks:
+            gathered = all_gather_bytes(self._backend, to_bytes(self._momenta.save(fetches=False)))
+            found = {(one["size"], one["rank"]): one for its in gathered for one in from_bytes(its)}
+            state[KEY] = {checkpoints.FIRST: list(found.values())}
+        else:
+            checkpoints.add(state, [self])
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restores a result of state_dict(). Load it, and the model, on all ranks.
 
-        If the state has neither this rank's momenta nor those of all ranks that saved it, the
-        momenta start from zero with a warning. Raises ValueError if the state is not one of DeMo,
-        or was cast to another dtype.
+        The next step hands the momenta out, and warns of those that no rank has loaded. Raises
+        ValueError if the state is not one of DeMo, or was cast to another dtype.
         """
-        states = state_dict["state"]
-        found = [v for one in states.values() for k, v in one.items() if k.startswith(_MOMENTA)]
-        if not found:
+        if not all(group.keys() >= {*_LIMITS, *_CHOICES} for group in state_dict["param_groups"]):
             raise ValueError("not the state of a DeMo: load only the model, and create a new DeMo")
-        saved = [one for some in found for one in some]
-        chosen = self._momenta.choose(saved)
-        steps = {key: {"step": int(one.get("step", 0))} for key, one in states.items()}
-        super().load_state_dict({**state_dict, "state": steps})
-        self._momenta.load(chosen)
-        if not chosen and any(rank == INSIDE_STEP for rank, _, _ in saved):
-            warnings.warn(
-                "DeMo's momenta start from zero: it was saved inside a step", stacklevel=3
-            )
-        elif saved and not chosen:
-            warnings.warn(
-                f"DeMo's momenta start from zero on rank {self._communicator.rank} of "
-                f"{self._communicator.size}: this state has those of rank {saved[0][0]} of "
-                f"{saved[0][1]}. Save on each rank, or save state_dict(all_ranks=True).",
-                stacklevel=3,
-            )
+        steps = {key: {"step": int(one.get("step", 0))} for key, one in state_dict["state"].items()}
+        super().load_state_dict({"state": steps, "param_groups": state_dict["param_groups"]})
+        checkpoints.load(self, state_dict)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -11,16 +10,20 @@ from torch import Tensor
 
 from ... import _devices
 from ..._exchange.checkpoint import about
+from ..._exchange.fetch import hand_out
 from ..._exchange.kept import KeptExchange, Options, Planned
-from ..._library import DTYPES
+from ..._library import DTYPES, Error
 from ..._tensors import array_of
 from .. import _interruptions
-from .._gradients.boundary import warn_of_checkpoint
+from .._checkpoints.entry import FORMAT, State
+from .._gradients.boundary import warn_of_checkpoint, warn_of_resume
 
-INSIDE_STEP = -1  # stands for the rank in a state that lacks its momenta
+_WHAT = "DeMo's momenta"
 
-# One rank's saved state: its rank, the world size, and the serialized state of its exchange.
-Saved = tuple[int, int, Tensor]
+
+def state_of(rank: int, size: int, momenta: Any) -> State:
+    """Returns what a checkpoint holds of one rank, given the saved state of its exchange."""
+    return {"format": FORMAT, "rank": rank, "size": size, "momenta": momenta}
 
 
 class Entry(NamedTuple):
@@ -49,7 +52,10 @@ class Momenta:
         self._communicator = communicator
         self._entries: list[Entry] = []
         self._kept = KeptExchange()
-        self._loaded: list[Saved] | None = None  # set by load(), used by the next start()
+        self._kept.holds_step = True  # Only end() commits, and no save.
+        self._loaded: list[State] | None = None  # set by load(), used by the next start()
+        self._loaded_before: list[State] | None = None
+        self._expects_momenta = False  # The loaded state is of an optimizer that has stepped.
         self._works: list[Any] = []
 
     def has_plan(self, entries: list[Entry]) -> bool:
@@ -75,9 +81,15 @@ class Momenta:
         It is collective. If `entries` is empty, it only frees the exchange and keeps the momenta.
         """
         kept, self._entries = self._kept, []
-        if self._loaded is not None:
+        read = [array_of(one["momenta"]) for one in self._loaded or ()]
+        saved, holder, missing = hand_out(self._communicator, read)
+        if self._loaded is not None or holder >= 0:
             kept.forget()
-            kept.waiting = [array_of(data) for _, _, data in self._loaded]
+            kept.waiting = saved
+        if self._loaded == [] and self._expects_momenta and holder < 0:
+            missing = "the checkpoint lacks them"
+        if missing and self._communicator.rank == 0:
+            warn_of_resume(missing, f"some of {_WHAT}" if holder >= 0 else _WHAT)
         kept.release()
         if not entries:
             return
@@ -86,10 +98,10 @@ class Momenta:
             for place, (key, shape, device, spec) in enumerate(entries)
         ]
         with _devices.on_device(entries[0].device):
-            kept.replan(self._communicator, planned, Options("none", "*=none"))
+            kept.replan(self._communicator, planned, Options("none", "*=none", fetchable=True))
         if kept.waiting:  # even its own state restarts the step count, as on ranks without one
             kept.restore(takes_over=about(kept.waiting[0]).size == self._communicator.size)
-        self._entries, self._loaded = entries, None
+        self._entries, self._loaded, self._loaded_before = entries, None, None
 
     def _submit(self, gradients: list[Tensor]) -> None:
         """Submits one gradient for each entry to the exchange, without waiting for the result."""
@@ -120,43 +132,48 @@ class Momenta:
         if self._entries:
             (self._kept.commit if counts else self._kept.rollback)()
 
-    def save(self) -> list[Saved]:
-        """Returns this rank's momenta as [(rank, world size, uint8 tensor)], or [] if it has none.
+    def save(self, fetches: bool) -> list[State]:
+        """Returns this rank's momenta. If it `fetches`, rank 0 adds those of the other ranks.
 
-        Between load() and the next step, it returns the list that was loaded. Inside a step it
-        warns, and returns an item of the rank INSIDE_STEP, which no rank loads.
+        Between load() and the next step, it returns what was loaded. It warns of any that it lacks,
+        as it does inside a step.
         """
-        if self._loaded is not None or not self._kept.has_state:
-            return self._loaded or []
+        kept = self._kept
+        if self._loaded is not None or not kept.has_state:
+            return list(self._loaded or [])
         if self._works or _interruptions.is_inside_update():
-            warn_of_checkpoint("it is saved inside a step", "DeMo's momenta")
-            nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
-            return [(INSIDE_STEP, self._communicator.size, nothing)]
-        data = torch.frombuffer(self._kept.save(), dtype=torch.uint8)
-        return [(self._communicator.rank, self._communicator.size, data)]
+            warn_of_checkpoint("it is saved inside a step", _WHAT)
+            return []
+        limit = _interruptions.PATIENCE if _interruptions.is_urgent() else 0.0
+        saved: list[Any]
+        try:
+            can_fetch = fetches and kept.gradients
+            saved, missing = kept.fetch(True, limit=limit) if can_fetch else ([kept.save()], "")
+        except (Error, MemoryError) as error:
+            saved, missing = [], str(error) or "the memory does not suffice"
+        if missing:
+            warn_of_checkpoint(missing, f"{_WHAT} of the other ranks" if saved else _WHAT)
+        tensors = (torch.frombuffer(one, dtype=torch.uint8) for one in saved)
+        return [state_of(*about(array_of(one))[:2], one) for one in tensors]
 
-    def load(self, saved: list[Saved]) -> None:
-        """Makes the next step start from `saved`, a result of choose(); from zeros if empty."""
-        self._loaded = saved
+    def load(self, states: list[State], has_trained: bool) -> None:
+        """Makes the next step start from the results of save() that the ranks have loaded.
 
-    def choose(self, saved: Sequence[Saved]) -> list[Saved]:
-        """Returns the items of `saved`, a list of (rank, world size, data), that this rank loads.
+        Raises ValueError if they have been cast to another dtype.
 
-        That is the one with its own rank and world size. Failing that, it is those of all ranks of
-        the job that saved them, or [] if any is missing. The data is moved to the CPU. Raises
-        ValueError if it is not a uint8 tensor.
+        has_trained: whether that step is to warn if no rank has any.
         """
-        by_place: Mapping[tuple[int, int], Tensor] = {(r, size): data for r, size, data in saved}
-        own = self._communicator.rank, self._communicator.size
-        job = [(r, size) for _, size, _ in saved[:1] for r in range(size)]
-        places = [own] if own in by_place else job if set(job) <= set(by_place) else []
-        chosen = [(r, size, by_place[r, size]) for r, size in places]
-        if any(not (isinstance(d, Tensor) and d.dtype == torch.uint8) for _, _, d in chosen):
+        if any(getattr(one["momenta"], "dtype", None) != torch.uint8 for one in states):
             raise ValueError(
                 "the momenta in this state are not uint8 tensors: load the result of state_dict() "
                 "without casting it to another dtype"
             )
-        return [(r, size, data.cpu().contiguous()) for r, size, data in chosen]
+        self._loaded_before, self._expects_momenta = self._loaded, has_trained
+        self._loaded = [{**one, "momenta": one["momenta"].cpu().contiguous()} for one in states]
+
+    def cancel_load(self) -> None:
+        """Undoes the last load(), if no step has come since."""
+        self._loaded = self._loaded_before
 
     def counters(self) -> Counter[str]:
         """Returns the exchange's counters, such as sent_bytes, summed over all rebuilds."""
