@@ -229,6 +229,10 @@ def main(commit, *names):
         rank_processes.preload("transformers.trainer")
     with tempfile.TemporaryDirectory() as temporary:
         folder, path = Path(temporary), HERE / f"stored/trainings/{commit}.zip"
+        if names and path.exists():  # Its other jobs stay.
+            with zipfile.ZipFile(path) as archive:
+                kept = [one for one in archive.namelist() if one.split("/")[0] not in names]
+                archive.extractall(folder, kept)
         for name in names or JOBS:
             _record(JOBS[name], folder / name)
         with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=9) as archive:

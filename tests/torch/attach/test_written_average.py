@@ -16,9 +16,15 @@ from rank_processes import run_ranks
 from tersum.torch import _launcher
 from tersum.torch._attach import attachment_of
 from tersum.torch._attach.average import replicas
+from tersum.torch._checkpoints import carrier
 from torch import nn
 from torch.distributed.checkpoint import format_utils
-from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_model_state_dict,
+    get_state_dict,
+    set_state_dict,
+)
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -134,6 +140,24 @@ def at_the_end(rank):
 @pytest.mark.parametrize("method", ["local:steps=100", "asp:steps=100"])
 def test_the_other_ranks_may_have_ended(method):
     assert run(at_the_end, method=method)[0] == [5] * RANKS
+
+
+def as_their_parent(rank):
+    """Rank 0 would now wait for the other ranks' exit, so these must not wait for its save."""
+    carrier.replicas.has_started_others = lambda _: rank == 0
+    job = Run(rank)
+    job.train(2)
+    best = copy.deepcopy(job.model.state_dict())
+    job.train(3)
+    fetcher = replicas_of(job)._fetcher
+    dist.destroy_process_group()
+    while not fetcher.has_ended:
+        time.sleep(0.01)
+    return [values(through_a_file(one)) for one in (best, job.model.state_dict()) if rank == 0]
+
+
+def test_a_rank_0_that_has_started_the_others_lets_them_go_and_keeps_the_average():
+    assert run(as_their_parent)[0] == [[2] * RANKS, [5] * RANKS]
 
 
 def on_each_rank(rank):
@@ -292,6 +316,25 @@ def resumed(rank, each_saves_its_optimizer):
 @pytest.mark.parametrize("each_saves_its_optimizer", [False, True])
 def test_a_run_resumes_from_the_average_unless_all_have_their_own_state(each_saves_its_optimizer):
     run(resumed, each_saves_its_optimizer)
+
+
+def resumed_from_a_folder(rank, folder):
+    """The folder has the average as its model, and each rank's own weights with the optimizer."""
+    job = Run(rank)
+    job.train(2)
+    dcp.save(dict(zip("mo", get_state_dict(job.ddp, job.optimizer))), checkpoint_id=folder / "a")
+    dist.barrier()
+    assert values(opened(folder / "a")["m"]) == [2] * RANKS
+    job = Run(rank)
+    state = dict(zip("mo", get_state_dict(job.ddp, job.optimizer)))
+    dcp.load(state, checkpoint_id=folder / "a")
+    set_state_dict(job.ddp, job.optimizer, model_state_dict=state["m"], optim_state_dict=state["o"])
+    job.train(1)
+    assert job.live() == job.own(3)
+
+
+def test_a_distributed_checkpoint_resumes_with_the_own_weights_of_all_ranks(tmp_path):
+    run(resumed_from_a_folder, tmp_path)
 
 
 def without_rank_0(rank, folder):

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from demo_support import Model, Reference, drawn_gradient, train, weights
+from tersum.torch._checkpoints import carrier
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
@@ -164,6 +165,18 @@ def saved_by_rank_0(rank):
 def test_the_file_of_rank_0_has_all_momenta(job, capfd):
     job(saved_by_rank_0, ranks=3)
     assert "momenta" not in capfd.readouterr().err
+
+
+def as_their_parent(rank):
+    carrier.replicas.has_started_others = lambda _: rank.rank == 0
+    model, optimizer = make(rank)
+    train(model, optimizer, rank, range(2))
+    dist.destroy_process_group()
+    return [one["rank"] for one in through_a_file(optimizer.state_dict())["tersum"]["0"]]
+
+
+def test_a_rank_0_that_has_started_the_others_fetches_before_it_lets_them_go(job):
+    assert job(as_their_parent) == [[0, 1], [1]]
 
 
 def save_all(rank, folder):

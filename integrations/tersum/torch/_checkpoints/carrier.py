@@ -27,6 +27,7 @@ _CONTINUED = (
 )
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
+_last_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class Owner(Protocol):
@@ -105,11 +106,27 @@ def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
 DISTRIBUTED_LISTENERS = distributed.listeners(add_entry, entry.on_set_state)
 
 
-def _release_ranks() -> None:
+def _release_ranks(group: Any) -> None:
     """Lets the other ranks exit at the end of the job, since this process will wait for that."""
-    for one in carriers():
-        one.fetch_last()
-    replicas.end_fetching()
+    if group is None:
+        while _last_fetchers:
+            _last_fetchers.pop().fetch_last()
+        replicas.end_fetching()
+
+
+def release_at_end(fetcher: Any, all_gather: Callable[[Any], list[Any]]) -> _patches.Undo:
+    """Ends all fetching with the default group, if rank 0 has started other ranks. Collective.
+
+    Before that it calls fetcher.fetch_last(). It returns a function that cancels this, as the end
+    of `fetcher` does.
+    """
+    if not replicas.has_started_others(all_gather):
+        return lambda: None
+    _last_fetchers.add(fetcher)
+    listener = _patches.uncompiled(lambda group: _release_ranks(group))  # noqa: PLW0108
+    undo = weakref.finalize(fetcher, _patches.DEFAULT_GROUP_CHANGE.add(listener))
+    undo.atexit = False
+    return undo
 
 
 class Carrier:
@@ -139,13 +156,11 @@ class Carrier:
         reducer._source.exchanges()[0].offer_state()
         if reducer._cleared is not None:
             reducer._cleared.is_fetched = self.owner.size > 1
-        if replicas.has_started_others(self.owner.all_gather):
-            listener = _patches.uncompiled(lambda group: group is None and _release_ranks())
-            reducer._undo.callback(_patches.DEFAULT_GROUP_CHANGE.add(listener))
+        reducer._undo.callback(release_at_end(self, self.owner.all_gather))
 
     def fetch_last(self) -> None:
         """On rank 0, fetches and keeps the present states for any later checkpoint."""
-        if self.has_residuals and self.owner.is_replicated and self.owner.rank == 0:
+        if not self.owner.is_closed and self.owner.rank == 0:
             progress = self._progress()
             self._last = progress, self._read(self.owner.handle, fetches=True)
 

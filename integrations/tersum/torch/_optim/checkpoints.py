@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from ... import _patches, _placeholders
 from ..._placeholders import KEY, Contents, State, States, distributed, is_placeholder
-from .._checkpoints import entry, replicas
+from .._checkpoints import carrier, entry, replicas
 from .._wrappers import parameters_of
 from .momenta import Momenta, state_of
 
@@ -26,7 +26,7 @@ _momenta: weakref.WeakKeyDictionary[Optimizer, Momenta] = weakref.WeakKeyDiction
 
 
 def follow(optimizer: Optimizer, momenta: Momenta) -> list[Callable[[], object]]:
-    """Lets torch.distributed.checkpoint save and load a DeMo. Returns the functions that end it."""
+    """Adds the patches that a DeMo's checkpoints need, and returns what ends them. Collective."""
     _momenta[optimizer] = momenta
     listeners = list(distributed.listeners(add, _on_set_state).items())
     listeners += [(_patches.LOAD_PLAN, _ask_for_old_keys)]
@@ -37,7 +37,7 @@ def follow(optimizer: Optimizer, momenta: Momenta) -> list[Callable[[], object]]
             own = _patches.uncompiled(lambda *a, _call=listener, **named: _call(*a, **named))
             undos.append(weakref.finalize(optimizer, patch.add(own)))
             undos[-1].atexit = False
-    return list(undos)
+    return [*undos, carrier.release_at_end(momenta, momenta.all_gather)]
 
 
 def _with_keys(optimizers: Sequence[Optimizer]) -> dict[str, Optimizer]:

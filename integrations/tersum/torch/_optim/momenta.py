@@ -14,7 +14,7 @@ from ..._exchange.fetch import hand_out
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._library import DTYPES, Error
 from ..._tensors import array_of
-from .. import _interruptions
+from .. import _interruptions, _replicas
 from .._checkpoints.entry import FORMAT, State
 from .._gradients.boundary import warn_of_checkpoint, warn_of_resume
 
@@ -57,6 +57,7 @@ class Momenta:
         self._loaded_before: list[State] | None = None
         self._expects_momenta = False  # The loaded state is of an optimizer that has stepped.
         self._works: list[Any] = []
+        self._last: list[State] | None = None  # fetched before the other ranks left
 
     def has_plan(self, entries: list[Entry]) -> bool:
         """Returns whether start() can reuse the current exchange.
@@ -73,6 +74,7 @@ class Momenta:
         """
         if not self.has_plan(entries):
             self._plan(entries)
+        self._last = None
         self._submit(gradients)
 
     def _plan(self, entries: list[Entry]) -> None:
@@ -141,6 +143,8 @@ class Momenta:
         kept = self._kept
         if self._loaded is not None or not kept.has_state:
             return list(self._loaded or [])
+        if self._last is not None:
+            return self._last
         if self._works or _interruptions.is_inside_update():
             warn_of_checkpoint("it is saved inside a step", _WHAT)
             return []
@@ -155,6 +159,14 @@ class Momenta:
             warn_of_checkpoint(missing, f"{_WHAT} of the other ranks" if saved else _WHAT)
         tensors = (torch.frombuffer(one, dtype=torch.uint8) for one in saved)
         return [state_of(*about(array_of(one))[:2], one) for one in tensors]
+
+    def fetch_last(self) -> None:
+        """Fetches and keeps the present momenta for any later checkpoint."""
+        self._last = self.save(fetches=True)
+
+    def all_gather(self, value: Any) -> list[Any]:
+        """Returns the JSON `value` of each rank. Collective."""
+        return _replicas.gather(self._communicator, value)
 
     def load(self, states: list[State], has_trained: bool) -> None:
         """Makes the next step start from the results of save() that the ranks have loaded.

@@ -23,6 +23,7 @@ from torch import Tensor
 from .... import _patches
 from ...._exchange.fetch import Missing
 from ...._output import Log
+from ..._checkpoints.carrier import release_at_end
 from ..._replicas import is_spread, local, sample
 from ..._sync.rounds import is_async
 from . import contents
@@ -72,6 +73,8 @@ class WrittenAverage:
         for patch, listener in listeners.items():
             if patch.can_be_imported:
                 patch.add_method(listener)
+        self._has_ended = False  # The other ranks have been released, so `_known` stays.
+        release_at_end(self, self._replicas[max(self._replicas)].all_gather)
 
     # ---- the steps ----
 
@@ -121,6 +124,14 @@ class WrittenAverage:
                 yield
             finally:
                 self._is_busy = False
+
+    def fetch_last(self) -> None:
+        """On rank 0, fetches and keeps the averages for any later write."""
+        with contextlib.suppress(Missing), torch.no_grad(), self._turn():
+            for kept in [*self._kept, *[_PRESENT] * (not self.weights.are_equal)]:
+                for is_whole in self._replicas if kept is _PRESENT else [False]:
+                    self._average(kept, is_whole, [], is_collective=False)
+        self._has_ended = True
 
     # ---- a write ----
 
@@ -181,7 +192,7 @@ class WrittenAverage:
         if is_whole not in self._replicas:
             raise Missing("the model's mesh lacks its replicas: pass that of HSDP to fully_shard()")
         replicas = self._replicas[is_whole]
-        if self._moment != (moment := replicas.moment()):
+        if not self._has_ended and self._moment != (moment := replicas.moment()):
             self._moment, self._known = moment, {}
         own = kept.weights.values if kept.weights else {p: p for p in self.weights.parameters}
         samples, average = self._known.get((kept.number, is_whole), ({}, {}))

@@ -28,7 +28,7 @@ from ...._exchange.fetch import Fetcher, Missing
 from ...._library import Error
 from ...._tensors import array_of, digests_of
 from ... import _groups, _interruptions
-from ..._replicas import local
+from ..._replicas import gather, local
 from .gate import NO_TIMEOUT, Gate
 from .weights import Packed, Weights, shard_of
 
@@ -168,6 +168,10 @@ class Replicas:
     def drop(self, number: int) -> None:
         """On rank 0, makes the others free what they have kept."""
         self._tell(_Question(_Kind.DROP, number))
+
+    def all_gather(self, value: Any) -> list[Any]:
+        """Returns the JSON `value` of each rank. All call it before their first step."""
+        return gather(self._communicator, value)
 
     def _shapes(self, parameters: list[Tensor]) -> list[torch.Size]:
         """Returns the shapes of these parameters' averages."""
