@@ -174,7 +174,10 @@ def add(state: dict[str, Any], contents: Contents, is_needed: bool = True) -> No
 def is_by_rank(value: Any) -> bool:
     """Returns whether `value` is an entry as a distributed checkpoint holds it."""
     is_filled = isinstance(value, Mapping) and bool(value)
-    return is_filled and all(RANK.fullmatch(str(key)) for key in value)
+    return is_filled and all(
+        RANK.fullmatch(str(key)) and not isinstance(one, (Mapping, Tensor))
+        for key, one in value.items()
+    )
 
 
 def _joined(by_rank: Mapping[str, tuple[States]]) -> States:

@@ -103,6 +103,34 @@ def test_a_save_after_several_unapplied_passes_succeeds_and_says_that_it_is_inex
     assert capfd.readouterr().err.count(INEXACT) == 1
 
 
+def accumulates_with_momentum(rank):
+    model = DistributedDataParallel(saves_anywhere.Vector())
+    optimizer, weight = torch.optim.SGD(model.parameters(), 1.0, 0.5), model.module.weight
+    tt.compress(model, "topk:ratio=0.01+ef", optimizer=optimizer)
+    true = sent = owed = last = arrived = 0
+    unsent = torch.ones(saves_anywhere.SIZE, dtype=torch.bool)
+    for number in range(2):
+        gradients = [saves_anywhere.gradient(number, one)[0] for one in range(2)]
+        model(gradients[rank.rank]).backward()
+        true = 0.5 * true + last + sum(gradients) / 2
+        last = weight.grad.clone()
+        sent = 0.5 * sent + last
+        owed += true - sent
+        unsent &= sent == 0  # Top-k also clears the momentum of what it sends.
+    with pytest.warns(UserWarning, match="no_sync"):
+        for _ in range(110):
+            optimizer.step()
+            optimizer.zero_grad()
+            model(torch.zeros(saves_anywhere.SIZE)).backward()
+            arrived += weight.grad / (1 - 0.5)  # what the optimizer's momentum makes of it
+    assert unsent.sum() > 1900 and owed[unsent].all()
+    torch.testing.assert_close(arrived[unsent], owed[unsent], rtol=0, atol=1e-4)
+
+
+def test_the_residuals_stay_when_the_optimizer_gets_its_momentum_back():
+    run_ranks(accumulates_with_momentum, backend="gloo", hosts="ab")
+
+
 def saves_on_a_timer(rank, make):
     right = Loop(make(), rank, seed=5, chance=0).run()
     loop, is_over, saved = Loop(make(), rank, seed=5, chance=0), threading.Event(), []

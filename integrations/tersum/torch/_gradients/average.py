@@ -173,6 +173,15 @@ class DdpAverager:
         self.exchange.plan([])
         self.exchange.plan(self._declared, momentum=self._momentum)
 
+    @changes_state
+    def give_up_momentum(self) -> None:
+        """Leaves the momentum to the optimizer from now on, and keeps the residuals. Collective."""
+        taken = self._momentum if self.with_momentum() else 0.0
+        self.has_given_up_momentum = True
+        self.exchange.plan(self._declared, momentum=0.0)
+        if 0 < taken < 1:  # They are velocities, which the optimizer's momentum will add up again.
+            self.exchange.scale_residuals(1 - taken)
+
     def submit(self, parts: Sequence[Part]) -> Arrival:
         """Starts to average the gradients of `parts` in place, and returns a handle to wait on.
 

@@ -266,9 +266,9 @@ class DdpSource:
         return self._watch is not None and self._watch.has_seen()
 
     def _give_up_momentum(self) -> None:
-        """Gives SGD's momentum back to the optimizer, drops residuals, and warns. Collective."""
+        """Gives SGD's momentum back to the optimizer, and warns. Collective."""
         self._watch = None
-        self._average.reset(gives_up_momentum=True)
+        self._average.give_up_momentum()
         warn(
             "tersum: gradients are accumulated without model.no_sync(), which breaks momentum in "
             "the compressor. From now on the optimizer applies momentum, unless the spec sets one. "
@@ -484,7 +484,7 @@ class DdpSource:
             average.reset(gives_up_momentum=has_given_up)
         average.load([state[""] for state in states], velocities)
         if mark is not None and not has_given_up:  # the saved run was about to give it up
-            average.reset(gives_up_momentum=True)
+            average.give_up_momentum()
         self._watch_accumulation()
         if mark is not None and took_momentum:
             warn(
