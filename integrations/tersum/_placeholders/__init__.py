@@ -110,7 +110,7 @@ class Placeholder(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Gives the states to each tensor that is made of this one."""
-        result = super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
+        result = super().__torch_function__(func, types, args, kwargs)
         if isinstance(result, cls):
             found = (vars(one)["contents"] for one in args if is_placeholder(one))
             if (contents := next(found, None)) is None:

@@ -188,7 +188,7 @@ class Carrier:
         if self.owner.is_closed:
             return "compression has ended since optimizer.state_dict(): save it at once"
         if self._has_sync:
-            return _CONTINUED * (progress != self._forwards)
+            return _CONTINUED * bool(progress != self._forwards)
         return _CONTINUED * bool(handle._boundary.has_continued(handle._source, progress))
 
     def saver(self) -> Saver:
