@@ -81,7 +81,15 @@ class Optimizer(suite.FrontEnd):
         return self.local_gradients(loss_of, variables)
 
     def apply(self, optimizer, gradients, variables):
-        optimizer.apply(gradients if self.spec else exact(gradients), variables)
+        gradients = gradients if self.spec else exact(gradients)
+        if BACKEND != "jax" or not isinstance(optimizer, keras.optimizers.LossScaleOptimizer):
+            optimizer.apply(gradients, variables)
+            return
+        # On JAX, Keras can scale a loss only without side effects.
+        own, weights = ([one.value for one in some] for some in (optimizer.variables, variables))
+        weights, own = optimizer.stateless_apply(own, gradients, weights)
+        for one, value in zip([*variables, *optimizer.variables], [*weights, *own]):
+            one.assign(value)
 
     def train(self, step, inputs=None):
         """Calls step(*arguments) for all that inputs(number) has. TensorFlow compiles it."""
