@@ -62,7 +62,9 @@ class Members {
     Values result(double factor = 1) const {
       Values values(kElements);
       const std::optional<elastic::Submitted> to = elastic::Submitted{values.data()};
-      exchange.deliver(buffer, factor, {&to, 1});
+      runtime::Velocities without_momentum;
+      without_momentum.add({.key = "w", .count = kElements}, 0);
+      exchange.deliver(buffer, factor, {&to, 1}, without_momentum);
       return values;
     }
   };
