@@ -17,6 +17,7 @@ from tersum.torch import _launcher
 from tersum.torch._attach import attachment_of
 from tersum.torch._attach.average import replicas
 from tersum.torch._checkpoints import carrier
+from tersum.torch._replicas import local
 from torch import nn
 from torch.distributed.checkpoint import format_utils
 from torch.distributed.checkpoint.state_dict import (
@@ -335,6 +336,36 @@ def resumed_from_a_folder(rank, folder):
 
 def test_a_distributed_checkpoint_resumes_with_the_own_weights_of_all_ranks(tmp_path):
     run(resumed_from_a_folder, tmp_path)
+
+
+def resumed_by_each(rank, is_sharded):
+    """Gradients depend on the weights, and under DDP one is frozen while it is saved."""
+
+    def train(steps, saved=None):
+        torch.manual_seed(0)
+        inner = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        model = fully_shard(inner, mesh=mesh) if is_sharded else DistributedDataParallel(inner)
+        parts = model, torch.optim.SGD(model.parameters(), 0.1)
+        for part, state in zip(parts, saved or ()):
+            part.load_state_dict(state)
+        for step in steps:
+            parts[1].zero_grad()
+            model(torch.full((4,), 1.0 + rank // 2)).square().sum().backward()
+            parts[1].step()
+            if step == 2:
+                inner[0].weight.requires_grad_(is_sharded)
+                saved = through_a_file([part.state_dict() for part in parts])
+                inner[0].weight.requires_grad_(True)
+        return torch.cat([local(one).detach().flatten() for one in model.parameters()]), saved
+
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("copies", "shards"))
+    right, saved = train(range(5))
+    assert torch.equal(train(range(3, 5), saved)[0], right)
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_the_files_of_all_ranks_resume_bit_for_bit(is_sharded):
+    run(resumed_by_each, is_sharded, ranks=4)
 
 
 def without_rank_0(rank, folder):

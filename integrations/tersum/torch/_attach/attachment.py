@@ -253,7 +253,9 @@ class Attachment:
         state: State = {"format": FORMAT, "rank": rank, "size": size, "sync": self.options.sync}
         if self.options.sync:
             state["rounds"] = self.handle.state_dict()
-            state["own"] = _own.save(self.handle.model, self.optimizers if with_optimizers else [])
+            averaged = self.handle.written.weights.parameters if self.handle.written else ()
+            optimizers = self.optimizers if with_optimizers else []
+            state["own"] = _own.save(self.handle.model, optimizers, averaged)
         elif not self.has_state:
             state["step"] = self._step_to_save()
         else:

@@ -32,6 +32,12 @@ def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) 
     carrier.on_save(state, optimizer)
 
 
+def on_load(_: None, optimizer: Optimizer, state_dict: Any) -> None:
+    """Keeps Tersum's part of the state that an optimizer has loaded."""
+    entry.on_load(None, optimizer, state_dict)
+    resume.announce_load(optimizer)
+
+
 def catch_up(living: list[Any]) -> None:
     """Notes the optimizers among `living`. Of a state that one has loaded, it finds residuals."""
     for optimizer in _optimizers.search(living):

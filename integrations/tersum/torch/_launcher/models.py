@@ -15,7 +15,7 @@ from .._attach.kinds import KINDS, Listeners, kind_of
 from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
 from .._attach.states import Event, State
-from .._checkpoints import carrier, entry
+from .._checkpoints import carrier
 from .site._tersum_imports import after_import
 
 
@@ -122,7 +122,7 @@ def watch() -> None:
     """Patches the optimizers and each framework, to apply the launcher's policy to each model."""
     launched = policy.launched
     listen(_patches.NEW_OPTIMIZER, _on_optimizer)
-    listen(_patches.LOADED_OPTIMIZER, entry.on_load)
+    listen(_patches.LOADED_OPTIMIZER, residuals.on_load)
     listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())

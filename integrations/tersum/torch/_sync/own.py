@@ -5,7 +5,7 @@ These differ between ranks, but frameworks save only those of one rank.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -27,25 +27,30 @@ def _copy(value: Any) -> Any:
     return _local(value).detach().to("cpu", copy=True) if isinstance(value, Tensor) else value
 
 
-def _mutable_tensors(model: Module, with_frozen: bool = False) -> dict[str, Tensor]:
+def _mutable_tensors(model: Module, frozen: Container[Tensor]) -> dict[str, Tensor]:
     """Returns the trainable parameters and persistent buffers by name, after resharding FSDP2.
 
-    with_frozen: Whether to include frozen parameters, too.
+    frozen: Parameters that are included even if they are frozen.
     """
     reshard(model)
-    trained = {name: p for name, p in model.named_parameters() if p.requires_grad or with_frozen}
+    trained = {name: p for name, p in model.named_parameters() if p.requires_grad or p in frozen}
     stored = model.state_dict(keep_vars=True)
     return {**trained, **{name: b for name, b in model.named_buffers() if name in stored}}
 
 
-def save(model: Module, optimizers: Sequence[Optimizer]) -> dict[str, Any]:
+def save(
+    model: Module, optimizers: Sequence[Optimizer], synchronized: Iterable[Tensor] = ()
+) -> dict[str, Any]:
     """Returns CPU copies of this rank's trainable parameters, buffers and optimizer state.
 
     It copies only the local shard of a DTensor, and only persistent buffers. FSDP2 modules are
     resharded first.
+
+    synchronized: Parameters that may differ between the ranks, even if they have been frozen.
     """
+    tensors = _mutable_tensors(model, set(synchronized))
     return {
-        "weights": {name: _copy(tensor) for name, tensor in _mutable_tensors(model).items()},
+        "weights": {name: _copy(tensor) for name, tensor in tensors.items()},
         "optimizers": list(map(save_optimizer, optimizers)),
     }
 
@@ -64,7 +69,8 @@ def load(model: Module, optimizers: Sequence[Optimizer], state: dict[str, Any]) 
     values. Optimizers are matched by position, and their state for each parameter is replaced.
     """
     # A parameter that was trained when the state was saved may be frozen now.
-    tensors = _mutable_tensors(model, with_frozen=True)
+    reshard(model)
+    tensors = _mutable_tensors(model, set(model.parameters()))
     for name, weights in renamed(state["weights"], tensors).items():
         if name in tensors:
             _local(tensors[name]).copy_(weights)

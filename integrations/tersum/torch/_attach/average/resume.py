@@ -8,8 +8,7 @@ rank 0's own weights in place of the average.
 from __future__ import annotations
 
 import collections
-import contextlib
-import datetime
+import time
 from typing import Any
 
 import torch.distributed as dist
@@ -17,11 +16,47 @@ import torch.distributed as dist
 from .... import _torch_private
 from ...._names import renamed
 from ... import _marks, _replicas
+from ..._checkpoints import entry
 from ..._sync import own
+from ..._wrappers import parameters_of
 
-_PATIENCE = datetime.timedelta(seconds=60)  # Rank 0 may run its first pass alone.
+_PATIENCE = 60.0  # seconds. Rank 0 may run its first pass alone.
+_POLL = 0.02  # seconds
 
 _models: collections.Counter[str] = collections.Counter()  # how many each group has had
+_loads: list[str] = []  # the prefixes of the keys by which this rank has announced its loads
+
+
+def announce_load(optimizer: Any) -> None:
+    """Tells rank 0 at once if an optimizer has loaded this rank's own weights."""
+    loaded = parameters_of(optimizer) if entry.loaded and dist.is_initialized() else ()
+    states = [state for one in loaded for state in entry.loaded.get(one, ()) if "own" in state]
+    if any(
+        (one["rank"], one["size"]) == (dist.get_rank(), dist.get_world_size()) for one in states
+    ):
+        _loads.append(f"tersum/own/{_marks.attempt()}/load/{len(_loads)}")
+        _world_store().set(f"{_loads[-1]}/{dist.get_rank()}", "1")
+
+
+def _world_store() -> Any:
+    """Returns the store of the default group."""
+    world: Any = dist.group.WORLD
+    return _torch_private.store_of(world)
+
+
+def _have_all(store: Any, keys: list[str]) -> bool:
+    """Waits until the other ranks have set `keys`, or have announced rank 0's last load.
+
+    Returns False if one of them lacks its own weights.
+    """
+    others = range(1, dist.get_world_size())
+    announced = [f"{last}/{rank}" for last in _loads[-1:] for rank in others]
+    deadline = time.monotonic() + _PATIENCE
+    while not store.check(keys):
+        if time.monotonic() > deadline or (announced and _world_store().check(announced)):
+            return True
+        time.sleep(_POLL)
+    return b"0" not in store.multi_get(keys)
 
 
 def _differs(module: Any, state: dict[str, Any]) -> bool:
@@ -45,9 +80,7 @@ def load_own_weights(model: Any, state: dict[str, Any] | None) -> None:
         store.set(f"{prefix}/{group.rank()}", "1" if state else "0")
     elif state and group.size() > 1 and _differs(model.module, state):
         keys = [f"{prefix}/{rank}" for rank in range(1, group.size())]
-        with contextlib.suppress(dist.DistError):
-            store.wait(keys, _PATIENCE)
-            state = None if b"0" in store.multi_get(keys) else state
+        state = state if _have_all(store, keys) else None
     if state:
         own.load(model.module, [], state)
         model.require_forward_param_sync = False
