@@ -182,19 +182,26 @@ def _parts(saved: Any) -> dict[str, Any]:
     return {"": np.frombuffer(saved if len(saved) else _NO_STATE, np.uint8)}
 
 
+def _without_residuals(reason: str) -> dict[str, Any]:
+    """Warns, and returns a state that lets the resume say the same."""
+    warnings.warn(f"the checkpoint lacks the residuals: {reason}", stacklevel=3)
+    return {"exchanges": [_parts(b"")], "failure": np.frombuffer(reason.encode(), np.uint8)}
+
+
 def _state_of(handle: Handle, stamps: list[int], all_ranks: bool) -> dict[str, Any]:
     """Implements state_dict()."""
     world, owner = _job.world(), handle.owner_of(stamps)
     exchanges, velocities = owner.save(stamps)
     # A state of other ranks was loaded, and no step has used it yet.
     is_loaded = [about(one)[:2] for one in exchanges] not in ([], [(world.rank, world.size)])
-    if all_ranks:
-        lines = ["state_dict(all_ranks=True)", f"the stamps {stamps}"]
-        is_fresh = not exchanges and bool(handle.first_leaves)
-        if _job.agree(world, lines, [is_fresh])[0]:
-            exchanges, velocities = owner.save_first(handle.first_leaves)
+    lines = ["state_dict(all_ranks=True)", f"the stamps {stamps}"]
+    is_fresh = all_ranks and _job.agree(world, lines, [not exchanges])[0]
+    if is_fresh and handle.first_leaves:
+        exchanges, velocities = owner.save_first(handle.first_leaves)
     own = exchanges[0] if exchanges and not is_loaded else b""
     gathered = _job.gather_arrays(world, own) if all_ranks else []
+    if not (is_fresh or is_loaded or all(map(len, gathered))):
+        return _without_residuals("only some ranks have loaded them, and no step has shared them")
     state = {"velocities": velocities} if velocities else {}
     if is_loaded or all_ranks:
         return {"exchanges": list(map(_parts, exchanges if is_loaded else gathered)), **state}
@@ -231,9 +238,7 @@ def state_dict(
     except (InvalidArgument, Mismatch):
         raise
     except (Error, MemoryError) as error:
-        reason = str(error) or "the host lacks the memory for them"
-        warnings.warn(f"the checkpoint lacks the residuals: {reason}", stacklevel=2)
-        return {"exchanges": [_parts(b"")], "failure": np.frombuffer(reason.encode(), np.uint8)}
+        return _without_residuals(str(error) or "the host lacks the memory for them")
 
 
 def _listed(items: Any) -> Any:

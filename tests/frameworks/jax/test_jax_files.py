@@ -22,7 +22,7 @@ MANUAL = Path(__file__).parents[3] / "docs/reference/jax.md"
 class Training:
     def __init__(self, spec, rows=64):
         self.average = tj.average_gradients(spec, momentum=0.5 * (spec == MOMENTUM))
-        self.params = {"w": np.zeros((rows, 8, 8), np.float32), "b": np.zeros(4096, np.float32)}
+        self.params = {"b": np.zeros(4096, np.float32), "w": np.zeros((rows, 8, 8), np.float32)}
         self.state = optax.chain(self.average).init(self.params)[0]
 
     def steps(self, numbers):
@@ -81,6 +81,12 @@ def check_another_shape():
 def check_failures(rank):
     first = Training(MOMENTUM)
     first.steps([0])
+    whole, second = first.saved(), Training(MOMENTUM)
+    if rank == 0:
+        np.testing.assert_equal(second.resume(second.state, whole).saved(), whole)
+    else:
+        with pytest.warns(UserWarning, match="only some ranks have loaded"):
+            second.saved()
     with mock.patch.object(KeptExchange, "save", side_effect=MemoryError):
         with pytest.warns(UserWarning, match="lacks the residuals.*memory"):
             saved = first.saved()

@@ -92,8 +92,13 @@ def next_update(rank, model, optimizer):
     return train(model, optimizer, rank.rank, [2])
 
 
-def through_json(state):
-    return {"state": {}, "param_groups": json.loads(json.dumps(state["param_groups"]))}
+def through_json_and_safetensors(state):
+    import safetensors.torch
+
+    tensors = {key: one for key, one in state.items() if torch.is_tensor(one)}
+    groups = json.loads(json.dumps(state["param_groups"]))
+    loaded = safetensors.torch.load(safetensors.torch.save(tensors))
+    return {"state": {}, "param_groups": groups, **loaded}
 
 
 def check_formats(rank, folder):
@@ -103,7 +108,7 @@ def check_formats(rank, folder):
 
     first = trained(rank)
     live = first[1].state_dict()
-    groups = through_json(live)
+    groups = through_json_and_safetensors(live)
     assert groups["param_groups"][0].keys() == plain["param_groups"][0].keys()
     walked = tree_map_only(torch.Tensor, lambda one: one.detach().cpu().clone(), live)
     if rank.rank == 0:
@@ -152,5 +157,6 @@ def files(rank, folder):
 
 
 def test_a_state_survives_formats_and_a_resume_takes_what_fits(job, tmp_path, capfd):
+    pytest.importorskip("safetensors")
     run(job, files, tmp_path)
     assert "weights.1" in capfd.readouterr().err
