@@ -17,6 +17,7 @@ from torch.nn import Module
 
 from ... import _torch_private
 from ..._library import Error
+from ..._loops import LoopWatch
 from ..._output import Log
 from .. import _interruptions
 from . import state as _state
@@ -50,7 +51,7 @@ class Boundary:
         self._likes: list[_state.Likes] = []  # the sizes of the last whole state
         self.has_seen_update = False  # an optimizer may write through .data, which shows nothing
         self._is_reading = False
-        self.is_followed: Callable[[], bool | None] = bool  # whether applied passes are known
+        self.watch: Callable[[], LoopWatch | None] = lambda: None  # knows the applied passes
 
     def _read_versions(self) -> list[int]:
         """Returns the version counters of the watched parameters."""
@@ -87,19 +88,23 @@ class Boundary:
     def obstacle(self, source: Any) -> str:
         """Returns why the Source's state cannot be saved now, or "" if it can."""
         has_deferred = getattr(source, "_overlap", None) and _interruptions.is_urgent()
-        if has_deferred or not self.is_followed():
+        watch = self.watch()
+        if has_deferred or watch is None or not watch.follows_updates():
             return obstacle(source, lambda: self.unapplied(source))
         return SIGNAL * _interruptions.is_inside_update(turns.__name__)
 
     @contextlib.contextmanager
     def _holding(self, source: Any) -> Iterator[None]:
         """Returns a context in which saves leave out the passes that no update has applied."""
-        held, is_exact = [], True
+        held, is_exact, watch = [], True, self.watch()
+        is_applied = watch is not None and not watch.may_undo
         for one in (one for one in source.exchanges() if one.is_stateful):
             kept = one.kept
             if one.is_half_submitted or (kept.unapplied and kept.is_unapplied()):
                 held.append(kept)
                 is_exact &= kept.unapplied <= 1 and (kept.is_open or one.is_half_submitted)
+            elif kept.unapplied and is_applied:
+                kept.keeps_copy = False  # Nothing will go back to the state before this pass.
         try:
             self._is_reading = True
             for kept in held:

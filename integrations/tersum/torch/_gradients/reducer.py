@@ -357,7 +357,7 @@ class Reducer:
         source: Any = self._source
         self._cleared = cleared.watch(model, source, self._backends, optimizers)
         if self._cleared is not None:
-            self._boundary.is_followed = weakly(self._cleared.follows_updates)
+            self._boundary.watch = weakref.ref(self._cleared)
             self._undo.callback(weakly(self._cleared.close))
             if is_fsdp1(model):
                 source.note_rewrite = weakly(self._cleared.note_rewrite)
