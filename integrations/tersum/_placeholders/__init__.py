@@ -138,33 +138,16 @@ class Placeholder(Tensor):
         return self._write()
 
 
-class _Note(dict[str, Any]):
-    """Stands for states that a run can do without. Until it is pickled, it is empty to all."""
-
-    contents: Contents
-
-    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
-        if not is_placeholder(self):  # A program has rebuilt it.
-            return _reduced(self)
-        states = self.contents.states()
-        self.contents.written = states if self.contents.has_residuals else None
-        return _reduced(states)
-
-
 def is_placeholder(value: Any) -> bool:
     """Returns whether `value` stands for Tersum's states."""
-    return isinstance(value, (Placeholder, _Note)) and "contents" in vars(value)
+    return isinstance(value, Placeholder) and "contents" in vars(value)
 
 
-def add(state: dict[str, Any], contents: Contents, is_needed: bool = True) -> None:
-    """Adds a Placeholder for `contents` to an optimizer's state. It reads nothing yet.
-
-    is_needed: If False, only a pickle or a deep copy gets the contents, and a distributed
-        checkpoint needs no listeners.
-    """
+def add(state: dict[str, Any], contents: Contents) -> None:
+    """Adds a Placeholder for `contents` to an optimizer's state. It reads nothing yet."""
     has_residuals = contents.has_residuals
     empty = torch.empty(0, dtype=torch.uint8, device="cpu")
-    made: Any = empty.as_subclass(Placeholder) if is_needed else _Note()
+    made = empty.as_subclass(Placeholder)
     state[KEY], made.contents, made.is_original = made, contents, True
     _link_group(state, contents)
     for key in [one for one in state if has_residuals and one != KEY]:  # It must be written first.

@@ -120,7 +120,8 @@ def with_early_wrapper(rank):
 
 
 def test_a_wrapper_of_an_optimizer_may_be_older_than_the_process_group():
-    assert TAKEN in same(with_early_wrapper, auto=LEAN, backend=None, tolerance=LOSSY)
+    options = {"auto": "qint:bits=4+ef", "backend": None, "tolerance": LOSSY}
+    assert TAKEN in same(with_early_wrapper, **options)
 
 
 def compiled(rank, kind, form, backend=None):
@@ -286,7 +287,7 @@ def fails_to_save(rank):
 
 
 def test_an_error_after_a_takeover_is_not_hidden():
-    assert LEFT not in run(fails_to_save, auto=LEAN).said
+    assert LEFT not in run(fails_to_save, auto="qint:bits=4+ef").said
 
 
 def moves_its_model_after_loading(rank):

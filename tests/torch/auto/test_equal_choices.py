@@ -78,6 +78,9 @@ def test_one_line_says_if_the_steps_show_that_delta_saves_nothing(has_random_bit
     assert "after 10 steps" in said and said.count("delta saves nothing") == has_random_bits
 
 
+RESIDUALS = "preset:small"  # Without state, an optimizer's checkpoint names no compressor.
+
+
 def gains_nothing(rank):
     choices = importlib.import_module("tersum.torch._attach.estimates.choices")
     choices.best_of = lambda *_: choices.PLAIN
@@ -101,20 +104,18 @@ def saves_or_resumes(rank, kind, folder, resumes):
 @pytest.mark.parametrize(
     ("kind", "first", "second", "advised"),
     [
-        ("ddp", None, gains_nothing, [LEAN]),
-        ("ddp", gains_nothing, None, ["none"]),
+        ("ddp", None, gains_nothing, [RESIDUALS]),
         ("ddp", None, None, []),
         ("ddp", gains_nothing, gains_nothing, []),
-        ("fsdp2", None, gains_nothing, [LEAN]),
-        ("fsdp2", gains_nothing, None, ["none"]),
-        ("fsdp2 with dcp", None, None, []),
+        ("fsdp2", None, gains_nothing, [RESIDUALS]),
+        ("fsdp2 with dcp", None, gains_nothing, [RESIDUALS]),
     ],
 )
 def test_a_resume_with_another_compressor_names_the_variable_that_keeps_it(
     tmp_path, kind, first, second, advised
 ):
-    run(saves_or_resumes, kind, tmp_path, False, auto=LEAN, before=first)
-    said = run(saves_or_resumes, kind, tmp_path, True, auto=LEAN, before=second).said
+    run(saves_or_resumes, kind, tmp_path, False, auto=RESIDUALS, before=first)
+    said = run(saves_or_resumes, kind, tmp_path, True, auto=RESIDUALS, before=second).said
     assert re.findall(r"resumes with .* add TERSUM_COMPRESSOR=(\S+) to keep", said) == advised
 
 

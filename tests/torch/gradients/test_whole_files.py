@@ -6,6 +6,7 @@ import io
 import json
 import multiprocessing
 import os
+import pickle
 
 import pytest
 import tersum.torch as tt
@@ -226,8 +227,8 @@ def test_a_distributed_checkpoint_of_an_unchanged_script_is_whole(kind, tmp_path
 
 def without_state(rank, folder):
     trained = Run().train()
-    assert not [one for one in tt.patches() if "checkpoint" in one]
-    assert not trained.optimizer.state_dict().get("tersum")
+    assert not [one for one in tt.patches() if "checkpoint" in one or ".state_dict" in one]
+    assert b"tersum" not in pickle.dumps(trained.optimizer.state_dict())
     dcp.save(trained.state(), checkpoint_id=folder)
     assert "tersum" not in str(
         list(dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
@@ -235,7 +236,7 @@ def without_state(rank, folder):
     resumed_from(folder, "own", Run()).train()
 
 
-def test_an_unchanged_script_without_residuals_writes_a_plain_folder(tmp_path):
+def test_an_unchanged_script_without_residuals_gets_no_key_and_no_patch(tmp_path):
     lean = {"TERSUM_COMPRESSOR": "preset:lean"}
     run_ranks(attached, without_state, tmp_path, hosts="ab", backend=None, environment=lean)
 

@@ -183,8 +183,7 @@ class Attachment:
             Log().warning(
                 "tersum: the checkpoint lacks reducer.step, and each optimizer step has several "
                 "gradient exchanges. The run converges equally well, but is not bitwise identical "
-                "to an uninterrupted one: save reducer.state_dict(), or save "
-                "optimizer.state_dict() with torch.save()"
+                "to an uninterrupted one: call compress() yourself, and save reducer.step"
             )
 
     def finish(self) -> None:

@@ -27,8 +27,8 @@ def carrier_of(attachment: Attachment) -> carrier.Carrier:
 
 def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
     """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), if it has one."""
-    if carrier.carriers():  # An error must not silently cost a checkpoint its residuals.
-        boundary.cross()
+    if any(one.has_state for one in carrier.carriers()):
+        boundary.cross()  # An error must not silently cost a checkpoint its residuals.
     carrier.on_save(state, optimizer)
 
 
@@ -42,7 +42,6 @@ def catch_up(living: list[Any]) -> None:
     """Notes the optimizers among `living`. Of a state that one has loaded, it finds residuals."""
     for optimizer in _optimizers.search(living):
         entry.adopt(optimizer)
-    entry.lost_keys[:] = [True] * bool(entry.reloaded)
 
 
 def note_resume(model: Any) -> None:
@@ -50,7 +49,7 @@ def note_resume(model: Any) -> None:
     parameters = all_parameters(model) if entry.reloaded else []
     reloaded = [one for one in parameters if one in entry.reloaded]
     found = [entry.loaded[one] for one in reloaded if one in entry.loaded]
-    if any(found) or (reloaded and not (found or entry.lost_keys)):
+    if any(found):
         checkpoints.note_resume([model], max(found, key=len, default=[])[:1])
 
 

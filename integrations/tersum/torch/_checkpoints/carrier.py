@@ -72,7 +72,7 @@ class Owner(Protocol):
 
 
 def carriers() -> list[Carrier]:
-    """Returns the Carriers whose models have a state to save."""
+    """Returns the Carriers whose models have a state to save or restore."""
     return [one for one in _carriers if not one.owner.is_closed]
 
 
@@ -93,14 +93,13 @@ def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
     start = 0
     for optimizer in optimizers:
         _optimizers.note(optimizer)
-        indices = {one: one.index_in(optimizer) for one in carriers()}
+        indices = {one: one.index_in(optimizer) for one in carriers() if one.has_state}
         found |= {str(start + index): one for one, index in indices.items() if index is not None}
         start += len(parameters_of(optimizer))
     savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
     is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
-    is_needed = any(one.has_residuals or one._has_sync for one in found.values())
-    entry.add(state, optimizers, savers, has_residuals, is_whole, is_needed)
+    entry.add(state, optimizers, savers, has_residuals, is_whole)
 
 
 DISTRIBUTED_LISTENERS = distributed.listeners(add_entry, entry.on_set_state)
@@ -138,7 +137,8 @@ class Carrier:
         It is collective for a DDP model with residuals, which rank 0 must be able to fetch.
         """
         self.owner, self.parameters = owner, all_parameters(owner.model())
-        self.has_residuals = owner.has_state and not has_sync
+        self.has_state = owner.has_state  # If not, it saves nothing, and restores the step number.
+        self.has_residuals = self.has_state and not has_sync
         self.is_exact = False  # Rank 0 saves each rank's residuals, even if their sum would do.
         self.on_fetched: Callable[[int], object] = int  # It gets the bytes that have arrived.
         self._last: tuple[Any, list[State]] | None = None  # fetched before the other ranks left

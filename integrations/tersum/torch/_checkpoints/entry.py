@@ -5,7 +5,6 @@ The entry maps the index of a model's first parameter to a list of states.
 
 from __future__ import annotations
 
-import traceback
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -27,7 +26,6 @@ FORMAT = 2  # the version of a rank's state; version 1 always had the exchanges'
 loaded: dict[Tensor, list[State]] = {}
 # These parameters' optimizer has loaded a state since their last step, with our key or not.
 reloaded: set[Tensor] = set()
-lost_keys: list[bool] = []  # not empty once a state has been loaded in a way that drops our key
 _watches: list[weakref.ref[Optimizer]] = []
 
 
@@ -48,24 +46,24 @@ def add(
     savers: Mapping[str, Saver],
     has_residuals: bool,
     is_whole: bool,
-    is_needed: bool,
 ) -> None:
     """Adds the Placeholder to `state`, the state of these optimizers, if it is needed.
 
     savers: By key, what returns a model's states. States that were loaded and are still waiting for
         their model take their place.
     has_residuals, is_whole: As in Contents.
-    is_needed: Whether a model has more state than its step number.
     """
     indexed = enumerate(all_parameters_of(optimizers) if loaded else ())
     waiting = {str(index): loaded[one] for index, one in indexed if one in loaded}
+    # Earlier releases have saved the step number of a compressor without state.
+    waiting = {key: its for key, its in waiting.items() if any("step" not in one for one in its)}
     savers = {**savers, **{key: giving(states) for key, states in waiting.items()}}
     if not savers:
         return
     has_residuals |= any("exchange" in one for states in waiting.values() for one in states)
     first = weakref.ref(optimizers[0])
     contents = Contents(savers, lambda: steps_of(filter(None, [first()])), has_residuals, is_whole)
-    _placeholders.add(state, contents, is_needed)
+    _placeholders.add(state, contents)
 
 
 def keep(optimizers: Sequence[Optimizer], saved: States) -> None:
@@ -90,9 +88,6 @@ def on_load(_: None, optimizer: Optimizer, state_dict: Mapping[str, Any]) -> Non
     drop_from_groups(optimizer)
     if is_placeholder(saved) or (saved is None and not state_dict.get("state")):
         return
-    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    if any(name.startswith("torch.distributed.checkpoint") for name in callers):
-        lost_keys[:] = [True]
     keep([optimizer], saved or {})
 
 

@@ -123,7 +123,6 @@ def watch() -> None:
     launched = policy.launched
     listen(_patches.NEW_OPTIMIZER, _on_optimizer)
     listen(_patches.LOADED_OPTIMIZER, residuals.on_load)
-    listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
     on = Listeners(_before_forward, _note_pass, _start, functools.partial(driver.tell, launched))
@@ -132,6 +131,7 @@ def watch() -> None:
             for patch, listener in patches.items():
                 listen(patch, listener, kind.package, patch in kind.optional_patches)
     if launched.options.sync or launched.options.choice.can_keep_state:
+        listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
         for patch, listener in carrier.DISTRIBUTED_LISTENERS.items():
             listen(patch, listener, is_optional=True)
     # Only residuals follow a loss scale. In scaler.scale(model(x)), Python looks scale() up before
