@@ -158,7 +158,8 @@ def with_tensor_parallelism(rank):
 
 
 def test_ddp_with_tensor_parallelism_saves_its_state(capfd):
-    assert "tersum" in run(with_tensor_parallelism, variables=LEAN)[0]
+    residuals = {"TERSUM_COMPRESSOR": "preset:small"}
+    assert "tersum" in run(with_tensor_parallelism, variables=residuals)[0]
     assert f"gradients of {MODEL_BYTES // 4:,} parameters" in capfd.readouterr().err
 
 
