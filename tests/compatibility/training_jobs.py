@@ -99,6 +99,7 @@ JOBS = {
         "in_optimizers", ("rank_0_saves",), hosts="abc", is_exact=False, since="2.0.0"
     ),
     "demo": Job("plain", ("demo", "demo_all_ranks", "demo_folder"), since="2.1.0"),
+    "in_folders": Job("in_folders", since="2.1.0"),
     "horovod": Job("in_optimizers", ("horovod_rank_0_saves",), since="2.1.0"),
 }
 # In these all-reduces of two hosts, the recorded releases encoded the sum, and today's does not.
