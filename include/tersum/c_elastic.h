@@ -122,6 +122,11 @@ TERSUM_API int tersum_elastic_has_state(const tersum_elastic_t* job, int* has_st
  * valid until the next call that takes the job. */
 TERSUM_API int tersum_elastic_save(tersum_elastic_t* job, const void** data, size_t* bytes);
 
+/** Between steps, on the first member: gets what tersum_elastic_save() gives on each of the others, as
+ * tersum_elastic_gather() gets its parts. *count is 0 elsewhere, or unless all can be had. */
+TERSUM_API int tersum_elastic_fetch(tersum_elastic_t* job, const void* const** data,
+                                    const size_t** bytes, size_t* count);
+
 /** Restores `count` results of tersum_elastic_save(): data[i], of bytes[i] bytes. */
 TERSUM_API int tersum_elastic_load(tersum_elastic_t* job, const void* const* data,
                                    const size_t* bytes, size_t count, int of_this_rank);

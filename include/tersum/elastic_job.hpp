@@ -153,6 +153,10 @@ class ElasticJob {
 
   /// Between steps: this rank's residuals, and the step numbers that random draws depend on.
   std::vector<std::byte> save();
+  /// Between steps, on the first member: what save() gives on each of the others, in their order.
+  /// They make no call for that. It is empty on other members, without state, and if one does not
+  /// answer within 10 s, has gone on without this member, or memory lacks.
+  std::vector<std::vector<std::byte>> fetch();
   /// Restores what save() gave in an earlier job. Error InvalidArgument if the bytes do not fit.
   /// - Before the first begin_step() it takes the step numbers. Those of the founder count.
   /// - After it, and before a submit(), this rank's residuals become the sum of the given ones. All

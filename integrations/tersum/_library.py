@@ -372,6 +372,7 @@ _FUNCTIONS = """
     elastic_has_state      pointer pointer
     elastic_save           pointer pointer pointer
     elastic_load           pointer pointer pointer size int
+    elastic_fetch          pointer pointer pointer pointer
     elastic_gather         pointer pointer size pointer pointer pointer
     elastic_leave          pointer
     elastic_abort          pointer

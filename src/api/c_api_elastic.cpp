@@ -25,6 +25,27 @@ std::vector<std::byte> saved_state(const tersum_elastic_options_t& given) {
   throw Error(Code::Aborted, "the program could not save its state");
 }
 
+/// Keeps the parts that `get` returns in the handle, and points the results to them.
+template <class Get>
+int with_parts(tersum_elastic_t* job, const void* const** data, const size_t** bytes, size_t* count,
+               Get get) {
+  return guarded([&] {
+    auto [pointers, sizes, number] =
+        std::tie(required(data, "data"), required(bytes, "bytes"), required(count, "count"));
+    auto& handle = required(job, "job");
+    handle.parts = get(handle.job);
+    handle.pointers.clear();
+    handle.sizes.clear();
+    for (const auto& part : handle.parts) {
+      handle.pointers.push_back(part.data());
+      handle.sizes.push_back(part.size());
+    }
+    pointers = handle.pointers.data();
+    sizes = handle.sizes.data();
+    number = handle.parts.size();
+  });
+}
+
 ElasticOptions elastic_options_of(const tersum_elastic_options_t& options) {
   const auto& given = sized(options, "options");
   ElasticOptions result;
@@ -180,23 +201,17 @@ int tersum_elastic_load(tersum_elastic_t* job, const void* const* data, const si
 
 int tersum_elastic_gather(tersum_elastic_t* job, const void* own, size_t own_bytes,
                           const void* const** data, const size_t** bytes, size_t* count) {
-  return guarded([&] {
-    auto [pointers, sizes, number] =
-        std::tie(required(data, "data"), required(bytes, "bytes"), required(count, "count"));
+  return with_parts(job, data, bytes, count, [&](tersum::ElasticJob& elastic) {
     const auto* const first = static_cast<const std::byte*>(own);
     if (own_bytes > 0) required(first, "own");
-    auto& handle = required(job, "job");
-    handle.parts = handle.job.gather({first, own_bytes});
-    handle.pointers.clear();
-    handle.sizes.clear();
-    for (const auto& part : handle.parts) {
-      handle.pointers.push_back(part.data());
-      handle.sizes.push_back(part.size());
-    }
-    pointers = handle.pointers.data();
-    sizes = handle.sizes.data();
-    number = handle.parts.size();
+    return elastic.gather({first, own_bytes});
   });
+}
+
+int tersum_elastic_fetch(tersum_elastic_t* job, const void* const** data, const size_t** bytes,
+                         size_t* count) {
+  return with_parts(job, data, bytes, count,
+                    [](tersum::ElasticJob& elastic) { return elastic.fetch(); });
 }
 
 int tersum_elastic_leave(tersum_elastic_t* job) {

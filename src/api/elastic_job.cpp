@@ -69,6 +69,9 @@ bool ElasticJob::has_state() const {
 std::vector<std::byte> ElasticJob::save() try { return job_->save(); } catch (...) {
   rethrow_as_error("save");
 }
+std::vector<std::vector<std::byte>> ElasticJob::fetch() try { return job_->fetch(); } catch (...) {
+  rethrow_as_error("fetch");
+}
 void ElasticJob::load(std::span<const std::span<const std::byte>> saved, bool of_this_rank) try {
   job_->load(saved, of_this_rank);
 } catch (...) {

@@ -167,6 +167,14 @@ std::vector<std::byte> Job::save() {
   return member_.save();
 }
 
+std::vector<std::vector<std::byte>> Job::fetch() {
+  require_between_steps("fetch");
+  const Turn turn(*this, false);
+  if (!member_.is_usable()) return {};
+  for (std::size_t e = 0; e < factors_.size(); ++e) apply_factor(e);
+  return member_.fetch();
+}
+
 void Job::load(std::span<const std::span<const std::byte>> saved, bool of_this_rank) {
   require_between_steps("load");
   const Turn turn(*this, false);

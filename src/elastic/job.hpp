@@ -37,6 +37,7 @@ class Job {
   const std::optional<ElasticStep>& finished_step() const noexcept { return finished_; }
   std::vector<std::vector<std::byte>> gather(std::span<const std::byte> own);
   std::vector<std::byte> save();
+  std::vector<std::vector<std::byte>> fetch();
   void load(std::span<const std::span<const std::byte>> saved, bool of_this_rank);
   bool has_state() const;
   double momentum(std::size_t exchange, std::size_t index) const;

@@ -128,6 +128,7 @@ void LastingExchange::open(Communicator communicator, std::uint64_t step) {
   }
   state->share_common_state(communicator, !saved_.empty());
   state->set_step(step);
+  offered_.reset(new tersum::fetch::Residuals(state));
   step_ = step;
   state_ = std::move(state);
   communicator_ = std::move(communicator);
@@ -138,6 +139,7 @@ void LastingExchange::open(Communicator communicator, std::uint64_t step) {
 Communicator LastingExchange::close(std::span<const std::byte> result) {
   if (!state_) return {};
   const auto current = on_its_device();
+  offered_.reset();
   bool counts = !result.empty() && !works_.empty();
   for (std::size_t g = 0; counts && g < gradients_.size(); ++g)
     counts = compressors::all_finite(gradients_[g].dtype, &result[parts_[g].offset],
@@ -155,6 +157,7 @@ Communicator LastingExchange::drop() noexcept {
   ExchangeStatistics sum;
   count(sum);
   earlier_ = sum;
+  offered_.reset();
   if (state_) state_->close();
   state_.reset();
   works_.clear();
@@ -252,6 +255,15 @@ void LastingExchange::deliver(const StepBuffer& result, double factor,
 std::vector<std::byte> LastingExchange::residuals() const {
   const auto current = on_its_device();
   return state_ ? state_->save() : std::vector<std::byte>();
+}
+
+std::vector<std::vector<std::byte>> LastingExchange::fetch() const {
+  if (!offered_ || !has_state_ || communicator_.rank() != 0) return {};
+  const auto current = on_its_device();
+  std::vector<std::vector<std::byte>> all = offered_->fetch(true, 1, {}).saved;
+  if (std::ssize(all) != communicator_.size()) return {};
+  all.erase(all.begin());
+  return all;
 }
 
 bool LastingExchange::load(std::span<const std::span<const std::byte>> saved) {

@@ -12,6 +12,7 @@
 #include "src/elastic/crew.hpp"
 #include "src/elastic/step_buffer.hpp"
 #include "src/exchange/exchange_state.hpp"
+#include "src/fetch/residuals.hpp"
 
 namespace tersum::elastic {
 
@@ -62,10 +63,14 @@ class LastingExchange {
   void abandon();
   /// Gives all gradients their result. `factor`: the number of ranks over that of their gradients.
   void deliver(const StepBuffer& result, double factor,
-               std::span<const std::optional<Submitted>> all, runtime::Velocities& velocities) const;
+               std::span<const std::optional<Submitted>> all,
+               runtime::Velocities& velocities) const;
 
   /// Between steps. Empty if it has never been open, or has been dropped.
   std::vector<std::byte> residuals() const;
+  /// Between steps, on rank 0: what residuals() gives on each of the other ranks, which make no call
+  /// for that. Empty elsewhere, without state, or unless all can be had.
+  std::vector<std::vector<std::byte>> fetch() const;
   /// They count from the next open() on.
   void inherit(std::vector<std::byte> residuals) { saved_.push_back(std::move(residuals)); }
   /// Between steps, while it is open: its residuals become these. False if they are not just those
@@ -84,6 +89,14 @@ class LastingExchange {
     std::uint64_t first_step_with_estimates = 0;
     double momentum = 0;
     bool is_on_device = false;  ///< in the program
+  };
+
+  /// Ends the thread that answers rank 0, which would keep the communicator alive.
+  struct Withdraw {
+    void operator()(tersum::fetch::Residuals* offered) const noexcept {
+      offered->close({});
+      delete offered;
+    }
   };
 
   void lay_out();
@@ -108,6 +121,7 @@ class LastingExchange {
 
   Communicator communicator_;
   std::shared_ptr<ExchangeState> state_;
+  std::unique_ptr<tersum::fetch::Residuals, Withdraw> offered_;
   std::vector<Work> works_;
   std::vector<Stream> streams_;                ///< that have copied into the buffer in this step
   std::vector<std::vector<std::byte>> saved_;  ///< what `state_` lacks; this rank's own first

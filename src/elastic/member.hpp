@@ -88,6 +88,7 @@ class Member {
   // Between steps, as ElasticJob's: member_checkpoints.cpp.
   std::vector<std::vector<std::byte>> gather(std::span<const std::byte> own);
   std::vector<std::byte> save();
+  std::vector<std::vector<std::byte>> fetch();
   void load(std::span<const std::span<const std::byte>> saved, bool of_this_rank);
 
   /// The exchange of a step that the others would make without the program. They grant it a grace

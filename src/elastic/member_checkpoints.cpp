@@ -1,4 +1,5 @@
 // What a member saves for a later job, and how members give each other such bytes.
+#include <algorithm>
 #include <string_view>
 
 #include "src/elastic/member.hpp"
@@ -11,17 +12,38 @@ namespace {
 // checkpoint. Each is a part of sync::Writer.
 constexpr std::string_view kSavedJob = "tersume";
 
-}  // namespace
-
-std::vector<std::byte> Member::save() {
+template <class ResidualsOf>
+std::vector<std::byte> saved_job(std::span<const std::uint64_t> results, ResidualsOf residuals_of) {
   sync::Writer to;
   const std::string format = std::string(kSavedJob) + "1";
   to.put(std::as_bytes(std::span(format)));
-  for (std::size_t e = 0; e < exchanges_.size(); ++e) {
-    to.put_number(position_.by_exchange[e]);
-    to.put_all(exchanges_[e].residuals());
+  for (std::size_t e = 0; e < results.size(); ++e) {
+    to.put_number(results[e]);
+    to.put_all(residuals_of(e));
   }
   return to.take();
+}
+
+}  // namespace
+
+std::vector<std::byte> Member::save() {
+  return saved_job(position_.by_exchange, [&](std::size_t e) { return exchanges_[e].residuals(); });
+}
+
+std::vector<std::vector<std::byte>> Member::fetch() {
+  std::vector<std::vector<std::vector<std::byte>>> fetched;
+  std::size_t others = 0;
+  for (const LastingExchange& exchange : exchanges_) {
+    others = std::max(others, fetched.emplace_back(exchange.fetch()).size());
+    if (exchange.has_state() && fetched.back().empty()) return {};
+  }
+  std::vector<std::vector<std::byte>> all;
+  for (std::size_t other = 0; other < others; ++other) {
+    all.push_back(saved_job(position_.by_exchange, [&](std::size_t e) {
+      return fetched[e].empty() ? std::vector<std::byte>() : std::move(fetched[e][other]);
+    }));
+  }
+  return all;
 }
 
 void Member::load(std::span<const std::span<const std::byte>> saved, bool of_this_rank) {

@@ -36,6 +36,7 @@ Bytes saved_at(ExchangeState& exchange, const Moment& moment,
 class Residuals::Source {
  public:
   explicit Source(std::shared_ptr<CurrentExchange> exchange) : exchange_(std::move(exchange)) {}
+  explicit Source(std::shared_ptr<ExchangeState> states) : last_(std::move(states)) {}
 
   std::shared_ptr<ExchangeState> now() const {
     const std::lock_guard lock(mutex_);
@@ -44,7 +45,7 @@ class Residuals::Source {
   /// Lets go of the exchange, so that its last handle ends what is pending.
   void keep_only_states() {
     const std::lock_guard lock(mutex_);
-    last_ = exchange_->now();
+    if (exchange_) last_ = exchange_->now();
     exchange_.reset();
   }
 
@@ -56,15 +57,28 @@ class Residuals::Source {
 
 Residuals::Residuals(const std::shared_ptr<CurrentExchange>& exchange)
     : source_(std::make_shared<Source>(exchange)) {
-  const Communicator communicator = exchange->now()->communicator();
-  if (!exchange->has_state() || communicator.size() == 1) return;
-  fetcher_ = Fetcher::open(communicator,
-                           [source = source_](std::string_view question, const auto& is_wanted) {
-                             Moment moment;
-                             if (question.size() != sizeof(moment)) LetterReader::refuse();
-                             std::memcpy(&moment, question.data(), sizeof(moment));
-                             return saved_at(*source->now(), moment, is_wanted);
-                           });
+  if (exchange->has_state()) open(false);
+}
+
+Residuals::Residuals(const std::shared_ptr<ExchangeState>& exchange)
+    : source_(std::make_shared<Source>(exchange)) {
+  if (exchange->plan().has_state) open(true);
+}
+
+void Residuals::open(bool waits_for_commit) {
+  const Communicator communicator = source_->now()->communicator();
+  if (communicator.size() == 1) return;
+  const auto read = [source = source_, waits_for_commit](std::string_view question,
+                                                         const auto& is_wanted) {
+    Moment moment;
+    if (question.size() != sizeof(moment)) LetterReader::refuse();
+    std::memcpy(&moment, question.data(), sizeof(moment));
+    const auto exchange = source->now();
+    while (waits_for_commit && exchange->moment().commits < moment.commits && is_wanted())
+      std::this_thread::sleep_for(kPoll);
+    return saved_at(*exchange, moment, is_wanted);
+  };
+  fetcher_ = Fetcher::open(communicator, read);
 }
 
 Residuals::~Residuals() {

@@ -23,6 +23,9 @@ class Residuals {
  public:
   /// Collective, blocks, unless the exchange has no state or only one rank.
   explicit Residuals(const std::shared_ptr<CurrentExchange>& exchange);
+  /// The same for an exchange that is never planned anew, and whose steps a rank may repeat after
+  /// others have committed them. Each rank answers only once it has committed by itself.
+  explicit Residuals(const std::shared_ptr<ExchangeState>& exchange);
   /// Never blocks. The states stay, without their exchange, until rank 0 has done this too.
   ~Residuals();
   Residuals(const Residuals&) = delete;
@@ -35,6 +38,8 @@ class Residuals {
 
  private:
   class Source;
+
+  void open(bool waits_for_commit);
 
   const std::shared_ptr<Source> source_;
   std::shared_ptr<Fetcher> fetcher_;  ///< null if there is nothing to fetch

@@ -260,10 +260,21 @@ class ElasticJob:
         It blocks until each other member has called it, or has submitted a gradient and so is left
         out. If the membership changes meanwhile, the result may hold only this rank's bytes.
         """
+        return self._parts_of("elastic_gather", own, len(own))
+
+    def fetch(self) -> list[bytes]:
+        """On the first member, returns what save() gives on the others, which make no call for it.
+
+        Call it between steps. The list is empty elsewhere, without state, or unless all answer.
+        """
+        return self._parts_of("elastic_fetch")
+
+    def _parts_of(self, name: str, *arguments: Any) -> list[bytes]:
+        """Calls tersum_`name`(), whose last arguments get a list of parts, and returns copies."""
         data, sizes = ctypes.POINTER(ctypes.c_void_p)(), ctypes.POINTER(ctypes.c_size_t)()
         count = ctypes.c_size_t()
         results = ctypes.byref(data), ctypes.byref(sizes), ctypes.byref(count)
-        self._call("elastic_gather", own, len(own), *results)
+        self._call(name, *arguments, *results)
         return [_bytes_at(data[i], sizes[i]) for i in range(count.value)]
 
     def leave(self) -> None:

@@ -224,7 +224,7 @@ def test_distributed_checkpoints_take_the_job(job, device, tmp_path):
 
 
 def saved_by_one(host, folder):
-    """The second run makes two further passes, and says that it lacks residuals."""
+    """The second run makes two further passes, from all members' residuals."""
 
     def train(epochs, method, saved=None):
         model = host.model("plain")
@@ -240,15 +240,55 @@ def saved_by_one(host, folder):
         job.close()
         return shards(model), saved
 
-    right, _ = train(4, "none")
-    assert torch.equal(train(2, "none", shared(host, folder, "a", train(2, "none")[1]))[0], right)
-    with warnings.catch_warnings(record=True) as said:
-        train(1, EF, shared(host, folder, "b", train(1, EF)[1]))
-    assert sum("without some residuals" in str(one.message) for one in said) == (host.index == 0)
+    warnings.filterwarnings("error", message=".*residuals.*")
+    for method in "none", EF:
+        saved = shared(host, folder, len(method), train(2, method)[1])
+        assert torch.equal(train(2, method, saved)[0], train(4, method)[0]), method
 
 
 def test_one_rank_may_save_for_all(job, tmp_path):
     run(job, saved_by_one, tmp_path, ranks=1, environment={"TERSUM_COMPRESS_MIN_BYTES": "1024"})
+
+
+def delivered(host, last, saved=None, members=3, saver=0, founder=0):
+    """Each member's gradient is fixed before STOP, and zero from then on. Returns the weights."""
+    model = nn.Linear(2000, 1, bias=False, device=host.device)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    job = host.elastic(model, optimizer, founder, min_ranks=members)
+    tt.compress(model, "topk:ratio=0.25+ef")
+    for part, state in zip((model, job), opened(saved) if saved else ()):
+        part.load_state_dict(state)
+    gradient = torch.linspace(1, 2, 2000, device=host.device)
+    for number in job.steps(last):
+        optimizer.zero_grad()
+        (-model(gradient * (1 + job.rank) * (number < STOP))).sum().backward()
+        optimizer.step()
+    saved = job.rank == saver and through_a_file([model.state_dict(), job.state_dict()])
+    job.close()
+    return model.weight[0].detach().cpu() / gradient.cpu(), saved
+
+
+def with_fetched_residuals(host, folder):
+    before, saved = delivered(host, STOP)
+    saved = shared(host, folder, "first", saved)
+    assert before.min() < 2 * STOP - 1
+    of_second = delivered(host, STOP, saver=1)[1]
+    if host.index < 2:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error")
+            after, _ = delivered(host, STOP + 8, saved, members=2)
+        torch.testing.assert_close(after, torch.full_like(after, 2 * STOP))
+    else:
+        next(host.ports)
+    if of_second:
+        with pytest.warns(UserWarning, match="without some residuals"):
+            delivered(host, STOP + 1, of_second, members=1, founder=host.index)
+
+
+@pytest.mark.on_gpus
+def test_the_first_members_file_has_the_residuals_of_all(job, tmp_path):
+    run(job, with_fetched_residuals, tmp_path, members=3, ranks=1)
 
 
 def accumulating(host, is_silent, stop, saved=None):

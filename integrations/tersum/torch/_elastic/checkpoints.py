@@ -6,7 +6,8 @@ The state supplements those of the model and the optimizer, and has this layout:
 
 "job" has the format's number and the position in the data. "shard n" belongs to rank n within a
 member. It has the state that all members share, and a part for each member that has contributed
-one: its residuals, random number generators and buffers. The bytes are wrapped in tuples because
+one: its residuals, random number generators and buffers. If the first member saves alone, it also
+has the residuals that it has fetched from the others. The bytes are wrapped in tuples because
 torch.distributed.checkpoint loads a tensor only into another of the same size.
 
 Members of the resumed job are numbered in the order of their arrival, so the parts are reassigned.
@@ -26,6 +27,7 @@ import torch
 
 from ..._elastic import Step
 from ..._elastic.assigner import Assigner
+from ..._library import Error
 from ..._names import renamed
 from ..._tensors import as_real
 from .._replicas import local
@@ -94,6 +96,7 @@ class Checkpoints:
         self._steps, self._state, self._member = steps, steps.state, steps.member
         self._loaded: Mapping[str, Any] | None = None  # until this rank is in the job
         self._parts: _Parts = {}
+        self._fetched: _Parts = {}  # These have only residuals.
         self._step = 0  # the step of the loaded checkpoint
         steps.after_begin = self._after_begin
 
@@ -153,6 +156,7 @@ class Checkpoints:
                 )
         shard = {
             "parts": parts,
+            "fetched": {} if all_ranks or is_closed else self._fetch(),
             "held": state.held,
             "gradients": state.accumulated_gradients(progress),
             "method": {name: one.state_dict() for name, one in state.method_state.items()},
@@ -169,6 +173,14 @@ class Checkpoints:
         own = as_tensor(pack(shard))
         shards = enumerate(self._member.gather(own)) if all_ranks else [(self._member.rank, own)]
         return {"job": (as_tensor(pack(job)),), **{f"shard {n}": (one,) for n, one in shards}}
+
+    def _fetch(self) -> _Parts:
+        """Returns the other members' residuals on the first one, if it can get all of them."""
+        try:
+            fetched = enumerate(self._steps.native.fetch(), 1)
+            return {index: {"library": as_tensor(saved)} for index, saved in fetched}
+        except (Error, MemoryError):  # The resume warns.
+            return {}
 
     def _own_part(self, with_program: bool) -> dict[str, Any]:
         """Returns this rank's own state for a checkpoint: residuals, random states and buffers.
@@ -296,6 +308,7 @@ class Checkpoints:
             if is_own or name != VELOCITIES:  # Velocities belong with the residuals.
                 state.method_state[name].load_state_dict(shard["method"][name])
         self._parts = shard["parts"] if is_own else {}
+        self._fetched = shard.get("fetched", {}) if is_own else {}
         if self._is_sync and "program" not in self._parts[job["member"]]:
             self._parts[job["member"]]["program"] = self._save_program()
 
@@ -305,7 +318,8 @@ class Checkpoints:
         That is collective. It raises ValueError if this member's ranks are at different steps, and
         warns if this rank has loaded a later step than the job starts from.
         """
-        progress, parts, self._parts = self._state.progress, self._parts, {}
+        progress, loaded = self._state.progress, (self._parts, self._fetched)
+        self._parts, self._fetched = {}, {}
         if step.number == 0 and len(set(found := self._member.gather_ints(progress.step))) > 1:
             raise ValueError(
                 f"the ranks of the job's first member have loaded different steps, {found}: load "
@@ -318,10 +332,10 @@ class Checkpoints:
             )
         resumes, progress.resumes = progress.resumes, None
         if resumes is not None and step.number == 0:
-            self._resume(resumes["dealt"], parts if self._step == progress.step else {})
+            self._resume(resumes["dealt"], *(loaded if self._step == progress.step else ({}, {})))
         self._step = 0
 
-    def _resume(self, assigned: list[Any], parts: _Parts) -> None:
+    def _resume(self, assigned: list[Any], parts: _Parts, fetched: _Parts) -> None:
         """Gives the saved members' residuals and samples to the present members. Collective.
 
         If the members match the saved ones in number and size, and all saved states were loaded,
@@ -331,18 +345,24 @@ class Checkpoints:
 
         assigned: those samples' ranges for each saved member.
         parts: the members' own states that this rank has loaded, by their saved index.
+        fetched: the same for those that have only residuals. They stand in for parts that all lack.
         """
         steps, assigner = self._steps, self._state.assigner
-        offers = dict(map(json.loads, self._gather(json.dumps([steps.index, [*parts]]).encode())))
-        holders = [sorted(who for who in offers if n in offers[who]) for n in range(len(assigned))]
+        offer = json.dumps([steps.index, [[*parts], [*fetched]]]).encode()
+        offers = dict(map(json.loads, self._gather(offer)))
+        holders, stand_ins = (
+            [sorted(who for who in offers if n in offers[who][kind]) for n in range(len(assigned))]
+            for kind in (0, 1)
+        )
         fits = all(holders) and len(offers) == len(steps.members) == len(assigned)
         if self._member.any(not fits):
-            own = [n for n, who in enumerate(holders) if who and who[n % len(who)] == steps.index]
+            givers = [who or others for who, others in zip(holders, stand_ins)]
+            own = [n for n, who in enumerate(givers) if who and who[n % len(who)] == steps.index]
             found = [n for n, who in enumerate(holders) if who]
-            self._warn_of_missing(len(found), len(assigned))
+            self._warn_of_missing(all(givers), all(holders))
             if self._is_sync and self._member.any(len(found) > 1):
-                self._take_mean({n: parts[n] for n in own}, found)
-            self._take_residuals([parts[n] for n in own])  # No gather works after that.
+                self._take_mean({n: parts[n] for n in own if n in parts}, found)
+            self._take_residuals([(fetched | parts)[n] for n in own])  # No gather works after that.
             counted = dict.fromkeys(found, steps.members[0])
         else:
             self._take_own_part(parts, holders)
@@ -353,16 +373,17 @@ class Checkpoints:
             else:
                 assigner.left = sorted(assigner.left + ranges)
 
-    def _warn_of_missing(self, found: int, saved: int) -> None:
+    def _warn_of_missing(self, has_residuals: bool, has_parts: bool) -> None:
         """Warns on the job's rank 0 if what only some saved members knew is lost. Collective.
 
-        found: the number of saved members whose state any present member has loaded.
-        saved: the number of members that the job had when it was saved.
+        has_residuals, has_parts: whether the present members have loaded those of all saved ones.
         """
-        lost = ["some residuals"] * self._member.any(self._steps.native.has_state)
-        if self._is_sync and self._state.progress.last_step:  # batches() repeats their samples.
+        native = self._steps.native
+        lost = ["some residuals"] * self._member.any(native.has_state and not has_residuals)
+        has_steps = self._is_sync and self._state.progress.last_step  # batches() repeats samples.
+        if self._member.any(not has_parts) and has_steps:
             lost.append("any steps that other members had made since the last sync round")
-        if self._member.any(found < saved) and lost and self._steps.index == self._member.rank == 0:
+        if lost and self._steps.index == self._member.rank == 0:
             _warn(
                 f"the elastic job resumes without {' and '.join(lost)}. To keep all, save "
                 "job.state_dict(all_ranks=True), or let each rank save and load its own. Then "

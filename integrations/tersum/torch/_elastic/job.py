@@ -290,7 +290,8 @@ class Job:
         """Returns the job's state, to be saved beside the model, optimizer and scheduler.
 
         It has the step, the position in the data, the state of sync(), and this rank's residuals
-        and random number generators. Call it before close(), which gives the residuals away.
+        and random number generators. The first member also fetches the others' residuals. Call it
+        before close(), which gives the residuals away.
 
         all_ranks: if True, the result has the state of all ranks, so one file is enough. All ranks
             must then make the call. Under a sync() with `delay`, a round in flight then takes up to
