@@ -64,8 +64,24 @@ class Contents:
         return Contents(savers, lambda: steps, self.has_residuals, self.is_whole, is_fixed=True)
 
 
+class _CopiedGroup(dict[str, Any]):
+    """The first group of a deep copy. It gains Tersum's key only in a file or a load."""
+
+    item: dict[str, Any]
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return _reduced({**self.item, **self})
+
+    def __copy__(self) -> dict[str, Any]:
+        return dict(self)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> dict[str, Any]:
+        """Shows the key, since load_state_dict() copies the groups."""
+        return copy.deepcopy({**self.item, **self}, memo)
+
+
 class _Group(dict[str, Any]):
-    """The first parameter group. It gains Tersum's key only in a file or a deep copy."""
+    """The first parameter group. It gains Tersum's key only in a file."""
 
     contents: Contents | None = None
 
@@ -86,7 +102,12 @@ class _Group(dict[str, Any]):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> dict[str, Any]:
         """Fetches nothing, since load_state_dict() copies the groups."""
-        return {**self._written(may_fetch=False), **copy.deepcopy(dict(self), memo)}
+        plain = copy.deepcopy(dict(self), memo)
+        if not (item := self._written(may_fetch=False)):
+            return plain
+        group = _CopiedGroup(plain)
+        group.item = item
+        return group
 
 
 def _link_group(state: Mapping[str, Any], contents: Contents) -> None:

@@ -44,6 +44,10 @@ def changing_scales(rank):
             assert torch.equal(scaled(rank, parts, range(2, 8)), expected)
         else:
             assert torch.equal(train(*parts[:2], rank.rank, range(2, 8)), expected)
+    parts = fresh(rank)
+    for step in range(8):  # Only some steps are scaled.
+        scaled(rank, parts, [step]) if step % 3 else train(*parts[:2], rank.rank, [step])
+    assert torch.equal(flat(parts[0]), expected)
     first, second = fresh(rank), fresh(rank)
     for step in range(8):  # Only the first model's loss is scaled.
         scaled(rank, first, [step])

@@ -95,6 +95,34 @@ def of_rank_0(make):
     return torch.load(io.BytesIO(box[0]), weights_only=True)
 
 
+# ---- loss scales ----
+
+
+def with_and_without_a_scaler(rank, kind):
+    def scaled(one, steps, is_enabled=True):
+        scaler = torch.amp.GradScaler("cpu", enabled=is_enabled)
+        for step in steps:
+            scaler.scale(one.model(data(rank.rank, step))).backward()
+            scaler.step(one.optimizer)
+            scaler.update()
+            one.optimizer.zero_grad()
+        return one
+
+    first = scaled(Run(kind), range(STEPS))
+    saved = copy.deepcopy(first.state())
+    json.dumps(saved["optimizer"]["param_groups"])
+    in_turn = Run(kind)
+    for step in range(STEPS):
+        scaled(in_turn, [step], is_enabled=step != 1)
+    late = scaled(Run(kind).train(STEPS - 1), [STEPS - 1])
+    return [one.has_all_of(2) for one in (first, Run(kind).load(saved), in_turn, late)]
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_run_may_begin_or_cease_to_scale_its_loss(kind):
+    assert run(with_and_without_a_scaler, kind) == [[[True, True]] * 4] * 2
+
+
 # ---- walks ----
 
 

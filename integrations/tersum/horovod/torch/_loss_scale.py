@@ -37,11 +37,14 @@ class LossScale:
         if not scaler.is_enabled():
             return
         self._offered = offer = scaler, float(scaler.get_scale())  # No hook may wait for the GPU.
-        if isinstance(outputs, torch.Tensor) and outputs.requires_grad:
-            outputs.register_hook(lambda _: setattr(self, "_offered", offer))
+        for loss in outputs if isinstance(outputs, (list, tuple)) else [outputs]:
+            if isinstance(loss, torch.Tensor) and loss.requires_grad:
+                loss.register_hook(lambda _: setattr(self, "_offered", offer))
 
     def of_new_step(self, has_pass: bool) -> float:
         """Returns the scale of the gradients that arrive now, or that the other ranks have."""
+        if has_pass and self._offered is None and _patches.LOSS_SCALE.is_active:
+            self._scaler, self._scale = None, 1.0
         self._scaler, self._scale = self._offered or (self._scaler, self._scale)
         if self._scaler is not None and not has_pass:
             self._scale = float(self._scaler.get_scale())

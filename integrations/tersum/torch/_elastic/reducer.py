@@ -137,8 +137,7 @@ class ElasticReducer(Reducer):
         norms of this backward pass, or None if clipping does not need them.
         """
         assert self._scales is not None
-        self._scales.scaler = self._job._state.scaler
-        self._scales.follow()
+        self._scales.follow_scaler_of_job(self._job._state.scaler)
         return self._scales.norms_of_backward(None)  # a new member's weights have other versions
 
     def statistics(self) -> dict[str, int]:

@@ -324,6 +324,7 @@ class Reducer:
             self._scales = Scales([*self._backends, *outside], self._source)
             # FSDP1's source itself follows the scaler that it is given, and its own clipping.
             self._scales.scaler = None if is_fsdp1(model) else scaler
+            self._scales.finds_scaler = scaler is None
             self._trained = [one for one in model.parameters() if one.requires_grad]
         if self._is_stateful and watches:
             if scaler is None:
@@ -375,16 +376,9 @@ class Reducer:
             self._rollback.note_optimizer(optimizer)
 
     def _note_scaler(self, scaler: Any, *_: Any, **__: Any) -> None:
-        """Adopts a GradScaler whose scale() is called, so that residuals follow its loss scale.
-
-        It does nothing if the scaler is disabled or adopted already, or if the model has had no
-        forward pass that the loss could come from.
-        """
-        scales = self._scales
-        if scales and self._may_be_scaled and scaler is not scales.scaler and scaler.is_enabled():
-            scales.scaler = scaler
-            if not self._is_ddp:
-                scales.follow()
+        """Adopts a GradScaler whose scale() is called, if the loss could be this model's."""
+        if self._scales and scaler.is_enabled():
+            self._scales.note_scaled(scaler if self._may_be_scaled else None, not self._is_ddp)
 
     def _note_join(self, join: Any) -> None:
         """Notes that the program enters a Join, which may be one of this DDP model."""
@@ -417,6 +411,8 @@ class Reducer:
         if not torch.is_grad_enabled():
             return
         self._may_be_scaled = self._sees_forward = self._is_new_pass = True
+        if self._scales is not None:
+            self._scales.note_forward()
         if not self._is_ddp and not _torch_private.is_in_backward():
             self._are_scales_due = self._cleared is not None and self._cleared.may_undo
             if not self._are_scales_due:  # Rescaling commits the last pass.
@@ -428,6 +424,8 @@ class Reducer:
         if is_new_pass:
             self._follow_loads()
         self._undo_cleared()
+        if is_new_pass and self._scales is not None:
+            self._scales.begin_pass()
         if is_new_pass and (self._are_scales_due or (self._scales and self._scales.is_just_loaded)):
             self._follow_scales()
 
@@ -446,6 +444,8 @@ class Reducer:
             self._cleared.wait_for_rank_0()
         self._follow_loads()
         self._undo_cleared()
+        if self._scales is not None:
+            self._scales.begin_pass()
         return self._follow_scales()
 
     @changes_state

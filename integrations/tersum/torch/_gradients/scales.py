@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from ... import _patches, _torch_private
 from .._groups import Backend
 from .clipping import Clipping, Norms
 from .turns import changes_state
@@ -27,6 +28,14 @@ class Scaled(Protocol):
     def set_loss_scale(self, before: float, now: float) -> None: ...
 
 
+class _Unscaled:
+    """Stands in for the GradScaler of a backward pass that has none."""
+
+    def get_scale(self) -> float:
+        """Returns the factor of such a pass's gradients."""
+        return 1.0
+
+
 class Scales:
     """Rescales one model's residuals when the loss scale changes or gradients are clipped.
 
@@ -34,6 +43,7 @@ class Scales:
     """
 
     _loss_scale: float | None  # the loss scale that the residuals are in
+    _is_reported: bool  # The residuals' exchanges know that scale.
     _due: float  # the factor that follow() will apply to the residuals
     _unclipped: int  # the number of backward passes since the last clipping
     _versions: int  # the number of weight versions that backward passes have seen
@@ -46,8 +56,46 @@ class Scales:
         """
         self.scaler: Any = None
         self._residuals, self._clipping = residuals, Clipping(backends)
-        self._has_clipped = False
+        self.finds_scaler = False  # Calls of scale() show which passes are scaled.
+        self._is_scaled = False  # There has been such a call since the coming pass's first forward.
+        self._has_clipped = self._has_new_loss = self._has_begun = False
         self.load(None)
+
+    def note_forward(self) -> None:
+        """Notes a forward pass with gradients, whose loss needs a call of scale() of its own."""
+        if not (self._has_new_loss or _torch_private.is_in_backward()):
+            self._has_new_loss, self._is_scaled = True, False
+
+    def note_scaled(self, scaler: Any, follows: bool) -> None:
+        """Notes a call of scale(). It adopts a given `scaler`, and may follow it at once."""
+        self._is_scaled = True
+        if scaler is not None and scaler is not self.scaler:
+            self.scaler = scaler
+            if follows:
+                self.follow()
+
+    def begin_pass(self) -> None:
+        """Gives up the scaler if it has not scaled the pass that begins. Call it on all ranks.
+
+        Nothing is concluded from a first pass whose residuals have no known scale.
+        """
+        is_unscaled = not self._is_scaled and (self.scaler is None or self._has_new_loss)
+        is_known = self._has_begun or self._loss_scale is not None
+        self._is_scaled, self._has_new_loss, self._has_begun = False, False, True
+        if is_unscaled and is_known and self.finds_scaler and _patches.LOSS_SCALE.is_active:
+            self._drop_scaler()
+
+    def _drop_scaler(self) -> None:
+        """Takes the loss scale out of the residuals, until `scaler` is set again."""
+        self.scaler = _Unscaled()
+        self.follow(with_clipping=False)
+
+    def follow_scaler_of_job(self, scaler: Any) -> None:
+        """Follows an elastic job's scaler. Without one, a checkpoint's loss scale is taken out."""
+        self.scaler = scaler
+        if scaler is None and self._loss_scale is not None:
+            self._drop_scaler()
+        self.follow()
 
     def norms_of_backward(self, version: int | None, adds_up: bool = False) -> Norms | None:
         """Counts a backward pass, and returns the accumulator for its gradient norms, or None.
