@@ -91,6 +91,7 @@ TEST_F(ServedJobs, DoNotMixATrainedPartWithNewWeights) {
     ParameterClient({{"w", kValues}}, {}, config).push(0, std::vector<float>(kValues, 1));
   };
   start("two");
+  std::filesystem::remove(folder_ / "one.finished");
   EXPECT_THAT(test::thrown_by([&] { start("new"); }).message(), HasSubstr("has nothing"));
 }
 
