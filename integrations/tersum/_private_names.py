@@ -25,6 +25,7 @@ NEWEST_TESTED = (2, 16)
 SUPPORTED = "Tersum supports PyTorch {}.{} to {}.{}".format(*OLDEST, *NEWEST_TESTED)
 
 _C10D = "torch._C._distributed_c10d"
+_DCP = "torch.distributed.checkpoint"
 _FSDP1 = "torch.distributed.fsdp"
 _FSDP2 = "torch.distributed.fsdp._fully_shard"
 _WRAPPER = f"{_C10D}:_ProcessGroupWrapper"  # Only builds with Gloo have it.
@@ -40,7 +41,10 @@ NAMES = {
     "torch._C:_ImperativeEngine": "queue_callback",
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _typed_storage _version",
     "torch.serialization": "_legacy_save _save",
-    "torch.distributed.checkpoint.state_dict_saver": "_stateful_to_state_dict",
+    f"{_DCP}.state_dict_saver": "_stateful_to_state_dict",
+    f"{_DCP}.state_dict": "_get_optim_state_dict _init_optim_state _load_optim_state_dict",
+    f"{_DCP}.default_planner:DefaultLoadPlanner": "set_up_planner",
+    f"{_DCP}.default_planner:DefaultSavePlanner": "set_up_planner",
     "torch.storage:TypedStorage": "_untyped_storage",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "_engine_run_backward",
@@ -150,9 +154,6 @@ CODE = {
     f"{_FSDP2}._fsdp_collectives:foreach_all_gather": """
         param_all_gather_input_dtypes param_all_gather_input_numels""",
     f"{_FSDP2}._fsdp_collectives:foreach_reduce": "fsdp_params",
-    "torch.distributed.checkpoint.state_dict:_get_optim_state_dict": "",
-    "torch.distributed.checkpoint.state_dict:_init_optim_state": "",
-    "torch.distributed.checkpoint.state_dict:_load_optim_state_dict": "",
     "torch.utils.cpp_extension:_get_build_directory": "",
     "torch._inductor.cudagraph_trees": "",
 }
