@@ -81,7 +81,8 @@ void run(const std::string& mode, const std::string& hosts, const std::string& f
     options.compress_min_bytes = 100;
     options.slice_bytes = 800;
     options.bucket_bytes = 2700;
-    options.residuals_by_host = true;
+    // The stored estimates and factors belong to ranks. By host, the run would have other bits.
+    options.residuals_by_host = number != 2 && number != 3;
     tersum::GradientExchange exchange(communicator, model(), options);
     std::string path = folder + "/";
     path += hosts + "." + std::to_string(number) + "." + std::to_string(rank) + ".checkpoint";
