@@ -176,6 +176,11 @@ class LoopWatch:
         """Whether some pass has had no optimizer step yet, so that it should stay uncommitted."""
         return self.has_state and not self._evidence.has_stepped()
 
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a GradScaler has skipped the optimizer step of all open passes."""
+        return self.may_undo and self._parts.open() <= self._evidence.skipped
+
     def follows_updates(self) -> bool:
         """Returns whether it knows which backward passes have been applied."""
         return self.has_state and not self._was_absent and bool(self._evidence.held())

@@ -151,7 +151,9 @@ class Boundary:
 
         def save() -> tuple[_state.Parts, _state.Parts]:
             """Returns this rank's state and the velocities, and remembers their sizes."""
-            if scales is not None and not self.unapplied_passes(source):
+            # Rescaling commits the last pass, which changes no residual if that has overflowed.
+            has_overflowed = (watch := self.watch()) is not None and watch.is_skipped
+            if scales is not None and (has_overflowed or not self.unapplied_passes(source)):
                 scales.follow(with_clipping=False)  # applied after loading, as under the launcher
             saved: tuple[_state.Parts, _state.Parts] = source.save()
             self._likes = _state.likes_of(saved)
