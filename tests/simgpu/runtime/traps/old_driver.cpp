@@ -148,6 +148,7 @@ constexpr Since kTable[] = {
     {"cudaMemcpyDeviceToHost", kCuda12},
     {"cudaMemcpyHostToDevice", kCuda12},
     {"cudaMemcpyKind", kCuda12},
+    {"cudaMemoryType", kCuda12},
     {"cudaMemoryTypeDevice", kCuda12},
     {"cudaMemoryTypeManaged", kCuda12},
     {"cudaMemoryTypeUnregistered", kCuda12},
