@@ -181,6 +181,14 @@ class LoopWatch:
         """Whether a GradScaler has skipped the optimizer step of all open passes."""
         return self.may_undo and self._parts.open() <= self._evidence.skipped
 
+    def note_save(self) -> None:
+        """Says so if a checkpoint lacks what drop_state() still has to deliver."""
+        if (delivery := self._delivery) is not None and not delivery.is_done:
+            Log().warning(
+                "tersum: this checkpoint lacks the last residuals, which the next updates deliver, "
+                "because the model has just given up error feedback. To keep them, save again later"
+            )
+
     def follows_updates(self) -> bool:
         """Returns whether it knows which backward passes have been applied."""
         return self.has_state and not self._was_absent and bool(self._evidence.held())

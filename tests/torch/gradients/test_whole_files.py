@@ -123,6 +123,26 @@ def test_a_run_may_begin_or_cease_to_scale_its_loss(kind):
     assert run(with_and_without_a_scaler, kind) == [[[True, True]] * 4] * 2
 
 
+# ---- without state ----
+
+
+def saves_around_a_doubt(rank):
+    one = Run().train()
+    one.model(data(rank.rank, 0)).backward()
+    one.optimizer.step()
+    one.optimizer.step()  # on the same pass
+    one.optimizer.zero_grad()
+    one.model(data(rank.rank, 1)).backward()
+    for _ in range(2):  # Only the first save comes before the delivery.
+        of_rank_0(one.state)
+        one.train(1)
+
+
+def test_a_save_says_that_it_lacks_what_is_still_owed(capfd):
+    run(saves_around_a_doubt)
+    assert capfd.readouterr().err.count("lacks the last residuals") == 1
+
+
 # ---- walks ----
 
 

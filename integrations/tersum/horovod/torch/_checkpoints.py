@@ -82,6 +82,8 @@ def _steps_of(optimizer: Any) -> int:
 def _states_of(plan: Any, fetches: bool) -> list[dict[str, Any]]:
     # Without PyTorch's process group, a distributed checkpoint is the work of this rank alone.
     is_alone = not (torch.distributed.is_available() and torch.distributed.is_initialized())
+    if plan.watch is not None and not is_snapshot():
+        plan.watch.note_save()
     return [{**plan.save(is_snapshot(), fetches or is_alone)._asdict(), "rank": plan.rank}]
 
 

@@ -116,6 +116,8 @@ class Boundary:
                 kept.holds_step = False
         if not is_exact:
             log.warning(_INEXACT)
+        if watch is not None:
+            watch.note_save()
 
     def read(self, source: Any, save: Callable[[], _Saved]) -> _Saved | str:
         """Returns what save() reads of the Source's last applied update, or why it cannot."""
