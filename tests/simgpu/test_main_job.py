@@ -15,12 +15,22 @@ ENVIRONMENT = {"SIMGPU_DEVICES": "2", "SIMGPU_MIB": "24576", "SIMGPU_LAG_US": "0
 CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
 
 
+def require_resume(kind, whole, resumed):
+    """FSDP2 exchanges each micro-batch, so Adam's count does not give the step number."""
+    _, middle, last = whole.first["losses"]
+    if kind == "fsdp2":
+        assert "several gradient exchanges" in resumed.output
+        assert resumed.first["losses"] == [middle, pytest.approx(last, abs=0.05 * (middle - last))]
+    else:
+        assert resumed.hashes == whole.hashes and resumed.first["losses"] == [middle, last]
+
+
 @pytest.mark.soak(only=["zero2-local", "zero3 --leaf-local"])
 @pytest.mark.parametrize(
     ("kind", "accumulation"),
     [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local"), ("zero3 --leaf", "local")],
 )
-def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, accumulation):
+def test_it_sends_a_fifth_of_a_ring_and_resumes(tmp_path, device, kind, accumulation):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
         pytest.skip("needs Transformers and DeepSpeed")
     words = PROGRAMS / "fine_tuning.py", tmp_path, *kind.split(), "--device", device
@@ -31,7 +41,7 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes_bitwise(tmp_path, device, kind, 
         assert f"{CHOSEN} TERSUM_TORCH_ACCUMULATION={accumulation}" in result.output
     first, middle, last = whole.first["losses"]
     assert first > middle > last
-    assert resumed.hashes == whole.hashes and resumed.first["losses"] == [middle, last]
+    require_resume(kind, whole, resumed)
     # In each pass a ring gathers the bf16 weights at least once, and scatters their gradients.
     # One of a host's two ranks sends three quarters of these to the other host.
     ring = whole.first["passes"] * 2 * 3 / 4 * 2 * whole.first["size"]
@@ -78,7 +88,7 @@ def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     first, middle, last = whole.first["losses"]
     assert first == plain["losses"][0] and first > middle > last
     assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
-    assert resumed.hashes == whole.hashes
+    require_resume(kind, whole, resumed)
     # Each takeover first sends a host's half of the bf16 weights. FSDP2's scoring is one of them.
     size, takeovers = whole.first["size"], whole.output.count("tersum: takes over")
     assert takeovers == (2 if kind == "fsdp2" else 1)

@@ -1,7 +1,9 @@
 """Residuals on a GPU: their checkpoints, their memory, and a change of the loss scale."""
 
+import copy
 import io
 import lzma
+from unittest import mock
 
 import pytest
 import tersum.torch
@@ -9,6 +11,7 @@ import torch
 import torch.distributed as dist
 from gpu_support import ONE_HOST, TWO_HOSTS, TWO_HOSTS_OF_TWO, join_beside_nccl, require_gpus
 from moved_specs import ENVIRONMENT, JOBS, SHARED, STORED, Given, Training, in_job
+from tersum._exchange import kept
 from torch.nn.parallel import DistributedDataParallel
 
 
@@ -18,10 +21,22 @@ def _needs_the_ledger_and_the_bits_of_the_cpu(device):
         pytest.skip("needs the simulated GPU")
 
 
+class ByRank(kept.ExchangeOptions):
+    def __init__(self, **options):
+        super().__init__(**{**options, "residuals_by_host": False})
+
+
 def goes_on(rank, interface, spec, stored):
-    training = Training(rank, interface, spec, rank.device)
-    training.load(stored[rank.rank][spec]["state"])
-    found = training.train(range(2, 7), scale=0)
+    def resumed():
+        training = Training(rank, interface, spec, rank.device)
+        training.load(copy.deepcopy(stored[rank.rank][spec]["state"]))
+        return training.train(range(2, 7), scale=0)
+
+    found = resumed()
+    if spec not in SHARED:  # The recorded workers were ranks. Hosts select and round differently.
+        assert found.isfinite().all(), spec
+        with mock.patch.object(kept, "ExchangeOptions", ByRank):
+            found = resumed()
     saved, expected = stored[0][spec]["weights"]
     if interface == "horovod" and spec in SHARED:
         assert (found - expected).norm() < 0.03 * (saved - expected).norm(), spec
