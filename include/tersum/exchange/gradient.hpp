@@ -56,7 +56,7 @@ struct Elements {
   }
   /// A temporary that owns its elements does not convert: they are used after the call.
   template <class Range>
-  requires std::ranges::borrowed_range<Range> && requires(Range& range) { std::span(range); }
+    requires std::ranges::borrowed_range<Range> && requires(Range& range) { std::span(range); }
   Elements(Range&& range) noexcept  // NOLINT: meant to convert
       : Elements(std::span(range).data(), std::span(range).size()) {}
 };
