@@ -1,11 +1,13 @@
 """A save of a DistributedOptimizer is whole, never fails, and never changes the training."""
 
 import copy
+import gc
 import io
 import json
 import threading
 import time
 import warnings
+import weakref
 from unittest import mock
 
 import pytest
@@ -63,6 +65,21 @@ def on_a_timer(rank):
     timer.join()
     assert saved
     return weights
+
+
+def outlives_its_optimizer(rank):
+    """The collector may free an optimizer while a hook of another model's pass holds its watch."""
+    front = Horovod()
+    Loop(front, rank, seed=1, chance=0).run()
+    watch, plan = front.optimizer._reducer.plan.watch, weakref.ref(front.optimizer._reducer.plan)
+    del front
+    gc.collect()
+    assert plan() is None
+    watch.look()
+
+
+def test_a_freed_optimizer_does_not_fail_a_backward_pass(job):
+    run(job, outlives_its_optimizer)
 
 
 def anywhere(rank, seed):

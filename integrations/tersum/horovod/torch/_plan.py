@@ -48,23 +48,25 @@ class _Model(Parts):
 
     def __init__(self, plan: OptimizerPlan) -> None:
         super().__init__([[]])
-        self._plan: OptimizerPlan = weakref.proxy(plan)
+        self._plan = weakref.ref(plan)  # The collector may free it while the watch looks.
 
     @property
     def ends_with_backward(self) -> bool:  # type: ignore[override]
-        return not self._plan.is_in_flight
+        return not self.is_in_flight()
 
     def is_in_flight(self) -> bool:
-        return self._plan.is_in_flight
+        return (plan := self._plan()) is not None and plan.is_in_flight
 
     def exchanges(self, part: int) -> list[kept.KeptExchange]:
-        return [one.exchange for one in self._plan.parts]
+        return [] if (plan := self._plan()) is None else [one.exchange for one in plan.parts]
 
     def drop_state(self) -> Owed:
         owed: Owed = [{}, {}]
-        self._plan.is_stateless = True
-        for part in self._plan.parts:
-            factor = self._plan.predivide / (part.exchange.loss_scale or 1)
+        plan = self._plan()
+        assert plan is not None  # It has asked for this.
+        plan.is_stateless = True
+        for part in plan.parts:
+            factor = plan.predivide / (part.exchange.loss_scale or 1)
             names = _names_in(part)
             with _devices.on_device(next(iter(names)).device):
                 updates = part.exchange.drop_state()
