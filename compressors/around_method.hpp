@@ -18,6 +18,9 @@ class AroundMethod : public Compressor, public RunwiseMethod {
   std::size_t max_payload_bytes(std::size_t count) const final {
     return base_->max_payload_bytes(count);
   }
+  std::size_t column_bytes(std::size_t count, std::uint32_t columns) const final {
+    return base_->column_bytes(count, columns);
+  }
   void decompress(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> output) const final {
     base_->decompress(payload, context, output);

@@ -111,6 +111,7 @@ std::shared_ptr<const Compressor> with_feedback(std::shared_ptr<const Compressor
   CompressorTraits traits = with_residual(base->traits());
   if (options.small) {
     traits.block_count = std::lcm(traits.block_count, SmallResidual::kBlock);
+    traits.state_block = SmallResidual::kBlock;
     return std::make_shared<Feedback<CarriedInSmall>>(std::move(base), std::move(spec), traits,
                                                       options.factors());
   }

@@ -19,9 +19,9 @@ const std::vector<Preset>& presets() {
   static const std::vector<Preset> all{
       {"lean", "lean:bits=4", "a seventh of the bytes, and no state; start here"},
       {"tune", "lean:bits=2", "a fourteenth of the bytes, and no state; for fine-tuning"},
-      {"muon", "qint:bits=8,rounding=stochastic", "a quarter of the bytes, and no state; for Muon"},
-      {"safe", "qint:bits=8+ef", "learns as without compression; a quarter of the bytes"},
-      {"small", "qint:bits=4,block=64+ef", "a seventh of the bytes, with error feedback"},
+      {"muon", "lean:bits=8", "a quarter of the bytes, and no state; for Muon"},
+      {"safe", "lean:bits=8+ef", "learns as without compression; a quarter of the bytes"},
+      {"small", "lean:bits=4+ef", "a seventh of the bytes, with error feedback"},
       {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes on 4 hosts; for SGD, not for Adam"},
   };
   return all;
@@ -101,8 +101,8 @@ std::vector<CompressorEntry> built_in() {
       {"qint", wire_id::kQInt,
        "integers with a scale per block; bits=2..8 (4), block (512), rounding=nearest|stochastic",
        make_qint},
-      {"lean", wire_id::kLean, "rotated blocks of 64; zeros stay; bits=1..4 (4)",
-       make_lean},
+      {"lean", wire_id::kLean,
+       "rotated blocks of 64, after a scale for each column; zeros stay; bits=1..4|8 (4)", make_lean},
       {"sign", wire_id::kSign, "sign and mean magnitude per block; block (512)", make_sign},
       {"fp8", wire_id::kFp8, "8-bit floats with a scale per block; format=e4m3|e5m2, block (512)",
        make_fp8},

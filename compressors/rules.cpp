@@ -28,6 +28,11 @@ std::string state_of(const Compressor& compressor) {
   return {};
 }
 
+std::string glob_for(std::string name) {
+  std::ranges::replace_if(name, [](char c) { return std::string_view(";= *'").contains(c); }, '?');
+  return name;
+}
+
 CompressorRules::CompressorRules(std::string default_spec, std::string rules, std::size_t min_bytes)
     : none_(make_compressor("none")),
       default_(make_compressor(default_spec)),
@@ -98,14 +103,12 @@ std::vector<std::string> CompressorRules::without_match(
 
 std::string CompressorRules::rules_for_muon(const std::vector<std::string>& keys) const {
   std::string text;
-  for (std::string key : keys) {
+  for (const std::string& key : keys) {
     const auto rule =
         std::ranges::find_if(rules_, [&](const Rule& one) { return glob_match(one.glob, key); });
     const auto& spec = rule == rules_.end() ? default_for_muon_ : rule->for_muon;
     if (!spec) continue;
-    const auto is_syntax = [](char c) { return c == ';' || c == '=' || c == ' ' || c == '*'; };
-    std::ranges::replace_if(key, is_syntax, '?');
-    text += key + "=" + *spec + ";";
+    text += glob_for(key) + "=" + *spec + ";";
   }
   return text;
 }

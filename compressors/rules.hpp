@@ -23,6 +23,10 @@ std::string state_of(const Compressor& compressor);
 /// else nothing. It is in registry.cpp, beside the presets.
 std::optional<std::string> preset_for_muon(std::string_view spec);
 
+/// Returns a pattern for a rule that matches `name`, with '?' for what a rule or a shell's quotes
+/// cannot hold.
+std::string glob_for(std::string name);
+
 /// The general setting, the rules by name and the size limit of one exchange. Immutable; any
 /// thread.
 class CompressorRules {

@@ -39,6 +39,8 @@ void append_gradient(std::string& out, const PlanInput& gradient) {
   append_field(out, "element_bytes", std::to_string(gradient.element_bytes));
   append_field(out, "position", std::to_string(gradient.position));
   append_field(out, "block_count", std::to_string(gradient.block_count));
+  for (const auto& [count, tile_count] : gradient.stretches)
+    append_field(out, "stretch", std::to_string(count) + "/" + std::to_string(tile_count));
   append_field(out, "group", "");  // last on the line, because it may hold spaces
   append_escaped(out, gradient.group, false);
   out += '\n';

@@ -111,12 +111,14 @@ std::vector<Bucket> given_buckets(const std::vector<PlanInput>& gradients, const
   return buckets;
 }
 
-/// Where one gradient lies in the concatenation of its bucket, in bytes.
+/// Where one stretch of a gradient lies in the concatenation of its bucket, in bytes.
 struct Extent {
   std::size_t gradient = 0;
   std::size_t start = 0;
   std::size_t bytes = 0;
   std::size_t block_bytes = 0;  ///< cuts inside are multiples of it; `bytes`: no cut inside
+  std::size_t least_rest = 0;   ///< bytes that a cut inside must leave of it
+  std::size_t offset = 0;       ///< its first element in the gradient
 };
 
 std::vector<Extent> lay_out(const std::vector<PlanInput>& gradients, const Bucket& bucket) {
@@ -124,11 +126,18 @@ std::vector<Extent> lay_out(const std::vector<PlanInput>& gradients, const Bucke
   std::size_t start = 0;
   for (const std::size_t index : bucket) {
     const PlanInput& gradient = gradients[index];
-    const std::size_t bytes = bytes_of(gradient);
-    const bool whole = gradient.block_count == 0 || gradient.block_count >= gradient.count;
-    extents.push_back(
-        {index, start, bytes, whole ? bytes : gradient.block_count * gradient.element_bytes});
-    start += bytes;
+    std::size_t offset = 0;
+    const auto add = [&](const Stretch& stretch) {
+      const std::size_t element = gradient.element_bytes, bytes = stretch.count * element;
+      const std::size_t block = stretch.tile_count != 0 ? stretch.tile_count : gradient.block_count;
+      const bool whole = block == 0 || block >= stretch.count;
+      extents.push_back({index, start, bytes, whole ? bytes : block * element,
+                         stretch.tile_count / 2 * element, offset});
+      start += bytes;
+      offset += stretch.count;
+    };
+    if (gradient.stretches.empty()) add({gradient.count});
+    std::ranges::for_each(gradient.stretches, add);
   }
   return extents;
 }
@@ -141,8 +150,10 @@ std::size_t nearest_cut(const Extent& extent, std::size_t target, std::size_t to
   if (std::min(before, after) <= tolerance) {
     return before <= after ? extent.start : extent.start + extent.bytes;
   }
-  const std::size_t lower = before / extent.block_bytes * extent.block_bytes;
-  const std::size_t upper = lower + std::min(extent.block_bytes, extent.bytes - lower);
+  std::size_t lower = before / extent.block_bytes * extent.block_bytes;
+  if (lower > 0 && extent.bytes - lower < extent.least_rest) lower -= extent.block_bytes;
+  std::size_t upper = lower + std::min(extent.block_bytes, extent.bytes - lower);
+  if (extent.bytes - upper < extent.least_rest) upper = extent.bytes;
   return extent.start + (before - lower <= upper - before ? lower : upper);
 }
 
@@ -187,8 +198,8 @@ void append_slices(const std::vector<PlanInput>& gradients, int bucket,
           slice.segments.empty() ? gradient.position : std::min(slice.priority, gradient.position);
       slice.bucket = bucket;
       slice.bytes += bytes;
-      slice.segments.push_back(
-          {extent.gradient, done_bytes / gradient.element_bytes, bytes / gradient.element_bytes});
+      slice.segments.push_back({extent.gradient, extent.offset + done_bytes / gradient.element_bytes,
+                                bytes / gradient.element_bytes});
       done_bytes += bytes;
       place += bytes;
     } while (done_bytes < extent.bytes);

@@ -8,6 +8,13 @@
 
 namespace tersum::scheduler {
 
+/// A run of a gradient's elements, whose cuts count from its start. No segment reaches across two.
+struct Stretch {
+  std::size_t count = 0;
+  /// If not 0, it is cut only at multiples of this, and at least half of that before its end.
+  std::size_t tile_count = 0;
+};
+
 /// What planning needs to know of one gradient.
 struct PlanInput {
   std::string key;
@@ -19,6 +26,8 @@ struct PlanInput {
   int owner = -1;               ///< no bucket reaches across a gradient of another owner
   /// Slices of runs are joined only if their numbers are equal modulo this. Equal within a group.
   std::size_t period = 1;
+  /// All elements, in their order. Empty: they are one stretch without tiles.
+  std::vector<Stretch> stretches = {};
 };
 
 /// A run of elements of one gradient.
@@ -58,8 +67,8 @@ struct PlanOptions {
 /// 1. Order: as the backward pass makes them (position descending, then index descending).
 /// 2. Buckets: neighbours of equal group are fused up to bucket_bytes, or as `buckets` says.
 /// 3. Slices: each bucket is cut into about equal parts of about slice_bytes. A gradient is cut at
-///    multiples of its block_count only. No slice is larger than 1.25 * slice_bytes plus two
-///    blocks; a gradient that is never cut counts as one block.
+///    multiples of its block_count only, or as its stretches say. No slice is larger than
+///    1.25 * slice_bytes plus two blocks or tiles; a gradient that is never cut counts as one block.
 /// Error InvalidArgument for duplicate or empty keys, negative positions, sizes of 0 bytes or
 /// beyond std::size_t, more than 4,194,304 slices, and `buckets` that do not hold every gradient
 /// once or mix groups.

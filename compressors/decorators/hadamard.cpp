@@ -58,6 +58,7 @@ class Rotated final : public Compressor, public SecondStage {
     traits_.aggregation = Aggregation::Recompress;
     traits_.block_count = std::lcm(kRotated, traits_.block_count);
     traits_.randomised = true;
+    traits_.tile_rows = 0;  // The rotation mixes the columns.
     if (scale == RotationScale::Unbiased) {
       traits_.bias = Bias::Neither;
       traits_.feeds_back = false;
@@ -127,13 +128,14 @@ class Rotated final : public Compressor, public SecondStage {
     return kHeaderBytes + bytes + scales;
   }
 
-  void unpack_plain(std::span<const std::byte> payload, std::size_t count,
+  void unpack_plain(std::span<const std::byte> payload, std::size_t count, std::uint32_t columns,
                     std::span<std::byte> plain) const override {
     const std::size_t scales = scale_bytes(count);
     if (payload.size() < kHeaderBytes + scales) refuse_payload(traits_, "it is cut off");
     const auto body = checked_body(traits_, flags(), count, payload.size() - kHeaderBytes, payload);
     const auto out = begin_payload(traits_, flags(), count, plain.size() - kHeaderBytes, plain);
-    unpack_payload(*base_, body.first(body.size() - scales), count, out.first(out.size() - scales));
+    unpack_payload(*base_, body.first(body.size() - scales), count, columns,
+                   out.first(out.size() - scales));
     std::ranges::copy(body.last(scales), out.last(scales).begin());
   }
 

@@ -31,7 +31,12 @@ constexpr Integers kI;
 constexpr std::size_t kLanes = hn::MaxLanes(kF), kVectors = kBlock / kLanes;
 
 using Block = std::array<hn::Vec<Floats>, kVectors>;
-using BlockWords = std::array<std::uint32_t, kWords>;
+
+/// The lowest bits of each code that lie in further words of their own.
+template <int kBits>
+constexpr int kLowBits = kBits == lean::kWideBits ? 4 : 0;
+template <int kBits>
+using BlockWords = std::array<std::uint32_t, kLowBits<kBits> == 0 ? kWords : 2 * kWords>;
 
 /// What all blocks of a payload share.
 struct Places {
@@ -80,12 +85,13 @@ HWY_INLINE std::uint32_t step_of(std::uint32_t largest, bool masked, int bits) {
 }
 
 /// The words of the rotated block `y`; with kMask also the zeros of `x`.
-template <int kWidth, bool kMask>
+template <int kBits, bool kMask>
 HWY_INLINE void quantise(const float* x, const float* y, float inverse, const Places& places,
-                         std::uint32_t of_block, BlockWords& words) {
+                         std::uint32_t of_block, BlockWords<kBits>& words) {
+  constexpr int kWidth = kMask ? kBits - 1 : kBits, kLow = kLowBits<kBits>, kHigh = kWidth - kLow;
   const auto rounder = hn::Set(kF, lean::kRounder + lean::centre(kWidth));
   for (std::size_t j = 0; j < kWords; j += kLanes) {
-    auto word = hn::Zero(kU);
+    auto word = hn::Zero(kU), low = word;
     if constexpr (kMask) {
 #pragma GCC unroll 8
       for (std::size_t k = 0; k < 8; ++k) {
@@ -97,19 +103,21 @@ HWY_INLINE void quantise(const float* x, const float* y, float inverse, const Pl
     for (std::size_t k = 0; k < 8; ++k) {
       const std::size_t place = (7 - k) * kWords + j;
       const auto steps = hn::Mul(hn::Load(kF, y + place), hn::Set(kF, inverse));
-      const auto code =
-          hn::Add(hn::Add(steps, places.dither(hn::Set(kU, of_block), place)), rounder);
-      word = hn::OrAnd(hn::ShiftLeft<kWidth>(word), hn::BitCast(kU, code),
-                       hn::Set(kU, (1U << kWidth) - 1));
+      const auto code = hn::BitCast(
+          kU, hn::Add(hn::Add(steps, places.dither(hn::Set(kU, of_block), place)), rounder));
+      word = hn::OrAnd(hn::ShiftLeft<kHigh>(word), hn::ShiftRight<kLow>(code),
+                       hn::Set(kU, (1U << kHigh) - 1));
+      low = hn::OrAnd(hn::ShiftLeft<kLow>(low), code, hn::Set(kU, (1U << kLow) - 1));
     }
     hn::StoreU(word, kU, &words[j]);
+    if constexpr (kLow != 0) hn::StoreU(low, kU, &words[kWords + j]);
   }
 }
 
 /// Words of 24 bits lie as their eight low halves, and then their eight top bytes.
 template <int kBits>
-HWY_INLINE void store_words(const BlockWords& words, std::byte* out) {
-  if constexpr (kBits == 4) {
+HWY_INLINE void store_words(const BlockWords<kBits>& words, std::byte* out) {
+  if constexpr (kBits >= 4) {
     store(out, 0, words);
   } else {
     for (std::size_t j = 0; j < kWords; ++j) store(out, j, static_cast<std::uint16_t>(words[j]));
@@ -120,7 +128,7 @@ HWY_INLINE void store_words(const BlockWords& words, std::byte* out) {
 
 template <int kBits>
 HWY_INLINE hn::Vec<Words> load_words(const std::byte* in, std::size_t j) {
-  if constexpr (kBits == 4) {
+  if constexpr (kBits >= 4) {
 #if HWY_TARGET == HWY_SCALAR
     return hn::Set(kU, load<std::uint32_t>(in, j));
 #else
@@ -157,11 +165,11 @@ void encode_batch(const float* x, std::size_t blocks, std::size_t filled, const 
   std::byte* const words_at = body + block * kWords * kBits;
   std::byte* const steps_at = body + layout.steps_at() + 2 * block;
   for (std::size_t b = 0; b < blocks; ++b) {
-    BlockWords words{};
+    BlockWords<kBits> words{};
     const std::size_t at = b * kBlock;
     const std::uint32_t of_block = seed.of_block(block + b);
     if ((steps[b] & lean::kMasked) != 0)
-      quantise<kBits - 1, true>(x + at, &y[at], inverses[b], places, of_block, words);
+      quantise<kBits, true>(x + at, &y[at], inverses[b], places, of_block, words);
     else if (steps[b] != 0 && steps[b] != lean::kPoisoned)
       quantise<kBits, false>(x + at, &y[at], inverses[b], places, of_block, words);
     store_words<kBits>(words, words_at + b * kWords * kBits);
@@ -172,16 +180,25 @@ void encode_batch(const float* x, std::size_t blocks, std::size_t filled, const 
 template <int kBits, bool kMask>
 HWY_INLINE void dequantise(const std::byte* words, float step, const Places& places,
                            std::uint32_t of_block, float* out) {
-  constexpr int kWidth = kMask ? kBits - 1 : kBits;
+  constexpr int kWidth = kMask ? kBits - 1 : kBits, kLow = kLowBits<kBits>, kHigh = kWidth - kLow;
   Block v;
-  std::array<hn::Vec<Words>, kWords / kLanes> rest;
-  for (std::size_t j = 0; j < rest.size(); ++j) rest[j] = load_words<kBits>(words, j * kLanes);
+  std::array<hn::Vec<Words>, kWords / kLanes> rest, lows;
+  for (std::size_t j = 0; j < rest.size(); ++j) {
+    rest[j] = load_words<kBits>(words, j * kLanes);
+    if constexpr (kLow != 0) lows[j] = load_words<kBits>(words, kWords + j * kLanes);
+  }
 #pragma GCC unroll 16
   for (std::size_t i = 0; i < kVectors; ++i) {
     auto& word = rest[i % rest.size()];
-    const auto code = hn::BitCast(kI, hn::And(word, hn::Set(kU, (1U << kWidth) - 1)));
-    word = hn::ShiftRight<kWidth>(word);
-    const auto level = hn::ConvertTo(kF, hn::Sub(code, hn::Set(kI, lean::centre(kWidth))));
+    auto code = hn::And(word, hn::Set(kU, (1U << kHigh) - 1));
+    word = hn::ShiftRight<kHigh>(word);
+    if constexpr (kLow != 0) {
+      auto& low = lows[i % lows.size()];
+      code = hn::OrAnd(hn::ShiftLeft<kLow>(code), low, hn::Set(kU, (1U << kLow) - 1));
+      low = hn::ShiftRight<kLow>(low);
+    }
+    const auto level =
+        hn::ConvertTo(kF, hn::Sub(hn::BitCast(kI, code), hn::Set(kI, lean::centre(kWidth))));
     v[i] = mix_lanes(kF, hn::Sub(level, places.dither(hn::Set(kU, of_block), i * kLanes)));
   }
   mix_vectors<kVectors>(v);
@@ -214,38 +231,36 @@ HWY_INLINE void decode_block(const std::byte* words, std::uint32_t stored, const
 }
 
 template <int kBits>
-void encode_blocks(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                   std::size_t block, std::byte* body) {
-  const Places places(seed);
-  for_each_batch(
-      input, [&](const float* x, std::size_t blocks, std::size_t filled, std::size_t b) HWY_ATTR {
-        encode_batch<kBits>(x, blocks, filled, places, layout, seed, block + b, body);
-      });
+void encode_blocks(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
+  const Places places(run.seed);
+  const auto encode = [&](const float* x, std::size_t blocks, std::size_t filled,
+                          std::size_t block) HWY_ATTR {
+    encode_batch<kBits>(x, blocks, filled, places, run.layout, run.seed, block, body);
+  };
+  for_each_batch(input, run, encode);
 }
 
 template <int kBits>
-void decode_blocks(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                   std::size_t block, std::span<float> output) {
-  const Places places(seed);
-  const std::byte* const steps = body + layout.steps_at();
-  for_each_block(output, [&](std::size_t b, float* out) HWY_ATTR {
-    decode_block<kBits>(body + (block + b) * kWords * kBits, load<std::uint16_t>(steps, block + b),
-                        places, seed.of_block(block + b), out);
+void decode_blocks(const std::byte* body, const kernels::LeanRun& run, std::span<float> output,
+                   bool adds) {
+  const Places places(run.seed);
+  const std::byte* const steps = body + run.layout.steps_at();
+  for_each_block(output, run, adds, [&](std::size_t block, float* out) HWY_ATTR {
+    decode_block<kBits>(body + block * kWords * kBits, load<std::uint16_t>(steps, block), places,
+                        run.seed.of_block(block), out);
   });
 }
 
 }  // namespace
 
-void encode_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::byte* body) {
-  (layout.bits == 4 ? encode_blocks<4> : encode_blocks<3>)(input, layout, seed, first / kBlock,
-                                                           body);
+void encode_lean(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
+  if (run.layout.bits == lean::kWideBits) return encode_blocks<lean::kWideBits>(input, run, body);
+  (run.layout.bits == 4 ? encode_blocks<4> : encode_blocks<3>)(input, run, body);
 }
 
-void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::span<float> output) {
-  (layout.bits == 4 ? decode_blocks<4> : decode_blocks<3>)(body, layout, seed, first / kBlock,
-                                                           output);
+void decode_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output, bool adds) {
+  if (run.layout.bits == lean::kWideBits) return decode_blocks<lean::kWideBits>(body, run, output, adds);
+  (run.layout.bits == 4 ? decode_blocks<4> : decode_blocks<3>)(body, run, output, adds);
 }
 
 }  // namespace tersum::compressors::HWY_NAMESPACE
@@ -258,14 +273,12 @@ HWY_EXPORT(encode_lean);
 HWY_EXPORT(decode_lean);
 }  // namespace
 
-void encode_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::byte* body) {
-  HWY_DYNAMIC_DISPATCH(encode_lean)(input, layout, seed, first, body);
+void encode_lean(std::span<const float> input, const LeanRun& run, std::byte* body) {
+  HWY_DYNAMIC_DISPATCH(encode_lean)(input, run, body);
 }
 
-void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::span<float> output) {
-  HWY_DYNAMIC_DISPATCH(decode_lean)(body, layout, seed, first, output);
+void decode_lean(const std::byte* body, const LeanRun& run, std::span<float> output, bool adds) {
+  HWY_DYNAMIC_DISPATCH(decode_lean)(body, run, output, adds);
 }
 
 }  // namespace tersum::compressors::kernels

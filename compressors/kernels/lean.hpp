@@ -8,19 +8,25 @@
 
 namespace tersum::compressors::kernels {
 
-/// Writes the words and steps of `input`, which is the elements from `first` on of the payload whose
-/// body is `body`. `first` is a multiple of the block; only the payload's last block may be short.
-void encode_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::byte* body);
+/// Some blocks of a payload that lie in one tile. Only the payload's last block may be short.
+struct LeanRun {
+  lean::Layout layout;
+  lean::Seed seed;
+  /// The element of the payload with which they begin.
+  std::size_t first;
+  /// ColumnFactors::data() of their tile, or null without columns.
+  const float* factors;
+};
 
-/// The way back. Any bytes are a valid body.
-void decode_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                 std::size_t first, std::span<float> output);
+/// Writes the words and steps of `input` into the payload's body.
+void encode_lean(std::span<const float> input, const LeanRun& run, std::byte* body);
+
+/// The way back, to `output` or with `adds` onto it. Any bytes are a valid body.
+void decode_lean(const std::byte* body, const LeanRun& run, std::span<float> output, bool adds);
 
 /// The same two for 1 and 2 bits.
-void encode_narrow_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::byte* body);
-void decode_narrow_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::span<float> output);
+void encode_narrow_lean(std::span<const float> input, const LeanRun& run, std::byte* body);
+void decode_narrow_lean(const std::byte* body, const LeanRun& run, std::span<float> output,
+                        bool adds);
 
 }  // namespace tersum::compressors::kernels

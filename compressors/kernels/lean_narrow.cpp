@@ -277,40 +277,35 @@ HWY_INLINE void decode_block(const std::array<std::uint64_t, kBits>& planes, std
 }
 
 template <int kBits>
-void encode_blocks(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                   std::size_t block, std::byte* body) {
-  const Places places(seed);
-  for_each_batch(
-      input, [&](const float* x, std::size_t blocks, std::size_t filled, std::size_t b) HWY_ATTR {
-        encode_batch<kBits>(x, blocks, ~std::uint64_t{0} >> (kBlock - filled), places, layout, seed,
-                            block + b, body);
-      });
+void encode_blocks(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
+  const Places places(run.seed);
+  const auto encode = [&](const float* x, std::size_t blocks, std::size_t filled,
+                          std::size_t block) HWY_ATTR {
+    encode_batch<kBits>(x, blocks, ~std::uint64_t{0} >> (kBlock - filled), places, run.layout, run.seed, block, body);
+  };
+  for_each_batch(input, run, encode);
 }
 
 template <int kBits>
-void decode_blocks(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                   std::size_t block, std::span<float> output) {
-  const Places places(seed);
-  const std::byte* const steps = body + layout.steps_at();
-  for_each_block(output, [&](std::size_t b, float* out) HWY_ATTR {
-    decode_block<kBits>(load<std::array<std::uint64_t, kBits>>(body, block + b),
-                        load<std::uint16_t>(steps, block + b), narrow::Draws::of(seed, block + b),
+void decode_blocks(const std::byte* body, const kernels::LeanRun& run, std::span<float> output,
+                   bool adds) {
+  const Places places(run.seed);
+  const std::byte* const steps = body + run.layout.steps_at();
+  for_each_block(output, run, adds, [&](std::size_t block, float* out) HWY_ATTR {
+    decode_block<kBits>(load<std::array<std::uint64_t, kBits>>(body, block),
+                        load<std::uint16_t>(steps, block), narrow::Draws::of(run.seed, block),
                         places, out);
   });
 }
 
 }  // namespace
 
-void encode_narrow_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::byte* body) {
-  (layout.bits == 2 ? encode_blocks<2> : encode_blocks<1>)(input, layout, seed, first / kBlock,
-                                                           body);
+void encode_narrow_lean(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
+  (run.layout.bits == 2 ? encode_blocks<2> : encode_blocks<1>)(input, run, body);
 }
 
-void decode_narrow_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::span<float> output) {
-  (layout.bits == 2 ? decode_blocks<2> : decode_blocks<1>)(body, layout, seed, first / kBlock,
-                                                           output);
+void decode_narrow_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output, bool adds) {
+  (run.layout.bits == 2 ? decode_blocks<2> : decode_blocks<1>)(body, run, output, adds);
 }
 
 }  // namespace tersum::compressors::HWY_NAMESPACE
@@ -323,14 +318,12 @@ HWY_EXPORT(encode_narrow_lean);
 HWY_EXPORT(decode_narrow_lean);
 }  // namespace
 
-void encode_narrow_lean(std::span<const float> input, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::byte* body) {
-  HWY_DYNAMIC_DISPATCH(encode_narrow_lean)(input, layout, seed, first, body);
+void encode_narrow_lean(std::span<const float> input, const LeanRun& run, std::byte* body) {
+  HWY_DYNAMIC_DISPATCH(encode_narrow_lean)(input, run, body);
 }
 
-void decode_narrow_lean(const std::byte* body, const lean::Layout& layout, lean::Seed seed,
-                        std::size_t first, std::span<float> output) {
-  HWY_DYNAMIC_DISPATCH(decode_narrow_lean)(body, layout, seed, first, output);
+void decode_narrow_lean(const std::byte* body, const LeanRun& run, std::span<float> output, bool adds) {
+  HWY_DYNAMIC_DISPATCH(decode_narrow_lean)(body, run, output, adds);
 }
 
 }  // namespace tersum::compressors::kernels

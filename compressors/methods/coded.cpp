@@ -35,6 +35,9 @@ class Coded : public Compressor, public SecondStage {
   std::size_t max_payload_bytes(std::size_t count) const override {
     return base_->max_payload_bytes(count);
   }
+  std::size_t column_bytes(std::size_t count, std::uint32_t columns) const override {
+    return base_->column_bytes(count, columns);
+  }
   std::unique_ptr<CompressorState> make_state(std::size_t count) const override {
     return base_->make_state(count);
   }
@@ -47,10 +50,10 @@ class Coded : public Compressor, public SecondStage {
   std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const override {
     return pack(payload.first(pack_payload(*base_, payload, count)), count);
   }
-  void unpack_plain(std::span<const std::byte> payload, std::size_t count,
+  void unpack_plain(std::span<const std::byte> payload, std::size_t count, std::uint32_t columns,
                     std::span<std::byte> plain) const override {
     std::vector<std::byte> room;
-    unpack_payload(*base_, decoded(payload, count, room), count, plain);
+    unpack_payload(*base_, decoded(payload, count, columns, room), count, columns, plain);
   }
 
   /// Codes a payload of the base in its place; returns its size.
@@ -75,28 +78,29 @@ class Coded : public Compressor, public SecondStage {
   void decompress(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> output) const override {
     std::vector<std::byte> room;
-    base_->decompress(decoded(payload, output.size(), room), context, output);
+    base_->decompress(decoded(payload, output.size(), context.columns, room), context, output);
   }
   void decompress_add(std::span<const std::byte> payload, const SliceContext& context, float scale,
                       std::span<float> accumulator) const override {
     std::vector<std::byte> room;
-    base_->decompress_add(decoded(payload, accumulator.size(), room), context, scale, accumulator);
+    base_->decompress_add(decoded(payload, accumulator.size(), context.columns, room), context,
+                          scale, accumulator);
   }
   void clear_sent(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> values) const override {
     if (!traits_.sparse) return;
     std::vector<std::byte> room;
-    base_->clear_sent(decoded(payload, values.size(), room), context, values);
+    base_->clear_sent(decoded(payload, values.size(), context.columns, room), context, values);
   }
 
   /// The payload of the base: `payload` itself if it is not coded, else made in `room`.
   std::span<const std::byte> decoded(std::span<const std::byte> payload, std::size_t count,
-                                     std::vector<std::byte>& room) const {
+                                     std::uint32_t columns, std::vector<std::byte>& room) const {
     if (payload.size() < kHeaderBytes) return payload;
     auto header = load<PayloadHeader>(payload.data());
     if ((header.flags & kCoded) == 0) return payload;
     const auto body = checked_body(traits_, header.flags, count, header.body_bytes, payload);
-    const std::size_t most = base_->max_payload_bytes(count) - kHeaderBytes;
+    const std::size_t most = base_->payload_room(count, columns) - kHeaderBytes;
     const std::size_t size = body.size() < kSizeBytes ? most + 1 : load<std::uint32_t>(body.data());
     if (size > most) refuse_payload(traits_, "the size of the coded body is wrong");
     room.resize(kHeaderBytes + size);
@@ -138,7 +142,7 @@ class CodedSparse final : public Coded, public SparseCoder {
   Entries entries_in(std::span<const std::byte> payload, const SliceContext& context,
                      std::size_t count) const override {
     std::vector<std::byte> room;
-    return sparse().entries_in(decoded(payload, count, room), context, count);
+    return sparse().entries_in(decoded(payload, count, context.columns, room), context, count);
   }
   PassLimits limits(std::size_t count) const override { return sparse().limits(count); }
   bool zeros_are_sent() const override { return sparse().zeros_are_sent(); }
@@ -161,9 +165,9 @@ std::size_t pack_payload(const Compressor& method, std::span<std::byte> payload,
 }
 
 void unpack_payload(const Compressor& method, std::span<const std::byte> payload, std::size_t count,
-                    std::span<std::byte> plain) {
+                    std::uint32_t columns, std::span<std::byte> plain) {
   if (const SecondStage* const stage = stage_in(method))
-    return stage->unpack_plain(payload, count, plain);
+    return stage->unpack_plain(payload, count, columns, plain);
   if (payload.size() != plain.size()) refuse_payload(method.traits(), "its size is wrong");
   std::ranges::copy(payload, plain.begin());
 }

@@ -30,7 +30,7 @@ class SecondStage {
   /// As pack_payload() and unpack_payload() below.
   virtual std::size_t pack_plain(std::span<std::byte> payload, std::size_t count) const = 0;
   virtual void unpack_plain(std::span<const std::byte> payload, std::size_t count,
-                            std::span<std::byte> plain) const = 0;
+                            std::uint32_t columns, std::span<std::byte> plain) const = 0;
 };
 
 /// `base` with its bodies coded, where that saves bytes. Flag 0x80, which `base` must not use, says
@@ -43,8 +43,8 @@ std::shared_ptr<const Compressor> with_body_code(std::shared_ptr<const Compresso
 /// The second stage alone, for payloads of `count` elements that a GPU makes and reads. Codes one in its
 /// place, and returns its new size. Payloads of methods without a BodyCode stay as they are.
 std::size_t pack_payload(const Compressor& method, std::span<std::byte> payload, std::size_t count);
-/// The other way: fills `plain`, which has max_payload_bytes(). Error Protocol.
+/// The other way: fills `plain`, which has payload_room(). Error Protocol.
 void unpack_payload(const Compressor& method, std::span<const std::byte> payload, std::size_t count,
-                    std::span<std::byte> plain);
+                    std::uint32_t columns, std::span<std::byte> plain);
 
 }  // namespace tersum::compressors

@@ -6,7 +6,9 @@
 #include <cstdint>
 
 #include "compressors/wire/hash.hpp"
+#include "compressors/wire/lean_columns.hpp"
 #include "compressors/wire/philox.hpp"
+#include "compressors/wire/row_tiles.hpp"
 #include "compressors/wire/wire_ids.hpp"
 
 namespace tersum::compressors::lean {
@@ -14,7 +16,10 @@ namespace tersum::compressors::lean {
 /// Elements that are rotated together, and share a step.
 inline constexpr std::size_t kBlock = 64;
 /// Words of a block. Word j has the codes of places j, j + 8, ..., the first in its lowest bits.
+/// With 8 bits they have the upper halves of the codes, and as many again have the lower 4 bits.
 inline constexpr std::size_t kWords = 8;
+inline constexpr int kWideBits = 8;
+static_assert(kTileRows % kBlock == 0);
 
 /// The blocks of 1 and 2 bits have a code of their own, which lean_narrow.hpp describes.
 constexpr bool is_narrow(int bits) noexcept {
@@ -30,8 +35,8 @@ inline constexpr std::uint32_t kMasked = 0x8000;
 inline constexpr std::uint32_t kPoisoned = 0x7fc0, kNotFinite = 0x7f80;
 /// 2^-126, whose inverse is finite.
 inline constexpr std::uint32_t kSmallestStep = 0x0080;
-/// 2^117. With smaller steps no decoded element overflows: it is at most 64 * 8 steps.
-inline constexpr std::uint32_t kHugeStep = (127 + 117) << 7;
+/// 2^113. With smaller steps no decoded element overflows: it is at most 64 * 128 steps.
+inline constexpr std::uint32_t kHugeStep = (127 + 113) << 7;
 /// Adding it rounds a small number to a whole one, which then stands in the lowest bits.
 inline constexpr float kRounder = 0x1.8p23F;
 /// The bits of 1, and those of a mantissa.
@@ -58,24 +63,49 @@ inline Seed seed_of(const SliceContext& context) noexcept {
   return {words[0], words[1] + static_cast<std::uint32_t>(context.offset / kBlock)};
 }
 
-/// Where the parts of a body are, in bytes from its start. The words come first.
+/// Where the parts of a body are, in bytes from its start. The words of the blocks come first.
 struct Layout {
+  /// `row` is SliceContext::columns.
+  constexpr Layout(std::size_t elements, int width, std::uint32_t row = 0) noexcept
+      : count(elements),
+        bits(width),
+        columns(row),
+        tile_count(row == 0 ? 0 : tiles().number()) {}
+
   std::size_t count;
   int bits;
+  std::uint32_t columns;
+  std::size_t tile_count;
 
+  /// Those of the header: the bits, and 0x40 if the body has scales of columns.
+  constexpr std::uint8_t flags() const noexcept {
+    return static_cast<std::uint8_t>(columns == 0 ? bits : bits + 0x40);
+  }
+  constexpr RowTiles tiles() const noexcept { return {count, kTileRows * columns}; }
   constexpr std::size_t blocks() const noexcept { return (count + kBlock - 1) / kBlock; }
   constexpr std::size_t block_bytes() const noexcept {
     return kWords * static_cast<std::size_t>(bits);
   }
-  constexpr std::size_t steps_at() const noexcept { return blocks() * block_bytes(); }
+  constexpr std::size_t scale_words_at(std::size_t tile) const noexcept {
+    return blocks() * block_bytes() + tile * words_for(columns) * sizeof(std::uint32_t);
+  }
+  constexpr std::size_t steps_at() const noexcept { return scale_words_at(tile_count); }
   constexpr std::size_t seed_at() const noexcept { return steps_at() + 2 * blocks(); }
+  constexpr std::size_t scale_bases_at(std::size_t tile) const noexcept {
+    return seed_at() + sizeof(Seed) + tile * bases_for(columns);
+  }
   constexpr std::size_t body_bytes() const noexcept {
-    return count == 0 ? 0 : seed_at() + sizeof(Seed);
+    return count == 0 ? 0 : scale_bases_at(tile_count);
+  }
+  /// The part of that which the scales take.
+  constexpr std::size_t scale_bytes() const noexcept {
+    return tile_count * (words_for(columns) * sizeof(std::uint32_t) + bases_for(columns));
   }
 };
 
 /// Steps in the largest magnitude that codes of `width` bits reach, inverted.
 constexpr float inverse_reach(int width) noexcept {
+  if (width > 4) return width == kWideBits ? 1 / 127.5F : 1 / 63.5F;
   return width == 4 ? 1 / 7.5F : width == 3 ? 1 / 3.5F : 1 / 1.5F;
 }
 

@@ -43,21 +43,27 @@ bool has_owners(const CompressedMethod& method, int ranks) {
          !compressors::lean::swaps_payloads(method.compressor().traits(), ranks);
 }
 
-Room cut_room(const CompressedMethod& method, std::size_t count, int ranks, std::byte* memory) {
+std::size_t tile_of(const CompressedMethod& method, std::uint32_t columns) {
+  return method.compressor().traits().tile_rows * columns;
+}
+
+Room cut_room(const CompressedMethod& method, std::size_t count, std::uint32_t columns, int ranks,
+              std::byte* memory) {
   Room room;
   std::size_t longest = count;
   if (has_owners(method, ranks)) {
     std::uint64_t begin[kMaxPeers + 1];
-    share_out(count, share_unit(method), ranks, begin);
-    longest = begin[1];  // the first share is never shorter than another
+    share_out(count, share_unit(method), ranks, begin, tile_of(method, columns));
+    longest = 0;
+    for (int r = 0; r < ranks; ++r) longest = std::max(longest, begin[r + 1] - begin[r]);
   }
   const auto take = [&](std::size_t bytes) {
     std::byte* part = memory == nullptr ? nullptr : memory + room.bytes;
     room.bytes += to_place(bytes);
     return part;
   };
-  room.stride = to_place(
-      std::max(method.coder().payload_bytes(longest), method.reducer().payload_bytes(longest)));
+  room.stride = to_place(std::max(method.coder().payload_room(longest, columns),
+                                  method.reducer().payload_room(longest, columns)));
   const std::size_t box = room.stride * static_cast<std::size_t>(ranks);
   if (has_owners(method, ranks)) {
     room.outbox = take(box);
@@ -95,7 +101,7 @@ struct Steps {
 
   std::span<std::byte> payload(const DeviceCompressor& coder, std::byte* box, std::size_t index,
                                std::size_t count) const {
-    return {box + index * room.stride, coder.payload_bytes(count)};
+    return {box + index * room.stride, coder.payload_room(count, slice.context.columns)};
   }
 
   void finish_sum(float* values, std::size_t count) const {
@@ -160,7 +166,8 @@ struct Steps {
     const DeviceCompressor& coder = method.coder();
     const DeviceCompressor& reducer = method.reducer();
     std::uint64_t begin[kMaxPeers + 1];
-    share_out(slice.count, share_unit(method), ranks(), begin);
+    share_out(slice.count, share_unit(method), ranks(), begin,
+              tile_of(method, slice.context.columns));
     const auto count_of = [&](std::size_t r) { return begin[r + 1] - begin[r]; };
     const auto all = static_cast<std::size_t>(ranks());
     for (std::size_t r = 0; r < all; ++r) {
@@ -195,15 +202,16 @@ struct Steps {
 
 }  // namespace
 
-std::size_t CompressedMethod::workspace_bytes(std::size_t count, int ranks) const {
-  return form_ == Form::Fused ? 0 : cut_room(*this, count, ranks, nullptr).bytes;
+std::size_t CompressedMethod::workspace_bytes(std::size_t count, int ranks,
+                                              std::uint32_t columns) const {
+  return form_ == Form::Fused ? 0 : cut_room(*this, count, columns, ranks, nullptr).bytes;
 }
 
 void run_composed(PeerCommunicator& peers, const CompressedMethod& method,
                   const CompressedSlice& slice, ReduceOp op, StreamView stream) {
-  const Steps steps{peers,  method,
-                    slice,  op,
-                    stream, cut_room(method, slice.count, peers.size(), slice.workspace.data())};
+  const Room room =
+      cut_room(method, slice.count, slice.context.columns, peers.size(), slice.workspace.data());
+  const Steps steps{peers, method, slice, op, stream, room};
   switch (method.form()) {
     case CompressedMethod::Form::Sparse:
       sums_travel(method, slice.count, peers.size()) ? steps.sum_elements() : steps.merge();

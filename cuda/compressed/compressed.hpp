@@ -52,7 +52,7 @@ class CompressedMethod {
 
   /// Device memory that an all-reduce of `count` elements between `ranks` needs beside that of the
   /// group; 256-byte aligned, not shared by calls that may run at the same time. May be 0.
-  std::size_t workspace_bytes(std::size_t count, int ranks) const;
+  std::size_t workspace_bytes(std::size_t count, int ranks, std::uint32_t columns = 0) const;
 
  private:
   std::shared_ptr<const Compressor> compressor_;

@@ -24,9 +24,8 @@ TileMemory memory_of(const DeviceCompressorState* state, std::uint64_t offset) {
 }  // namespace
 
 void share_out(std::size_t count, std::size_t block, int ranks,
-               std::uint64_t (&begin)[kMaxPeers + 1]) noexcept {
-  const compressors::Partition shares{count / block + (count % block != 0 ? 1 : 0), ranks};
-  for (int r = 0; r <= ranks; ++r) begin[r] = std::min(count, shares.offset(r) * block);
+               std::uint64_t (&begin)[kMaxPeers + 1], std::size_t tile) noexcept {
+  for (int r = 0; r <= ranks; ++r) begin[r] = compressors::share_begin(count, block, tile, ranks, r);
 }
 
 std::size_t share_unit(const CompressedMethod& method) noexcept {

@@ -9,9 +9,10 @@
 namespace tersum::gpu {
 
 /// Elements of each rank's share: the blocks of `block` elements, in order, shared out evenly.
-/// begin[r] is the first element of share r, begin[ranks] is `count`.
+/// begin[r] is the first element of share r, begin[ranks] is `count`. A matrix is shared out in tiles
+/// of `tile` elements instead.
 void share_out(std::size_t count, std::size_t block, int ranks,
-               std::uint64_t (&begin)[kMaxPeers + 1]) noexcept;
+               std::uint64_t (&begin)[kMaxPeers + 1], std::size_t tile = 0) noexcept;
 
 /// Elements that must stay in one share: those with a common scale.
 std::size_t share_unit(const CompressedMethod& method) noexcept;

@@ -56,8 +56,8 @@ void DeviceCompressor::check_workspace(std::size_t count, std::span<std::byte> w
   }
 }
 
-void DeviceCompressor::check_count(std::size_t count) const {
-  if (payload_bytes(count) - compressors::kHeaderBytes >
+void DeviceCompressor::check_count(std::size_t count, std::uint32_t columns) const {
+  if (payload_room(count, columns) - compressors::kHeaderBytes >
       std::numeric_limits<std::uint32_t>::max()) {
     throw Error(Code::Unsupported, spec_ + ": " + std::to_string(count) +
                                        " elements make a payload beyond 4 GiB; cut the gradient "
@@ -78,7 +78,7 @@ void DeviceCompressor::decompress_to(StreamView, const Sum&, void*, DType, std::
 void DeviceCompressor::compress(StreamView stream, const float* input, std::size_t count,
                                 const SliceContext& context, DeviceCompressorState* state,
                                 std::byte* payload, std::span<std::byte> workspace) const {
-  check_count(count);
+  check_count(count, context.columns);
   check_workspace(count, workspace);
   Input in{input, count, nullptr, nullptr, nullptr, nullptr, momentum_, nullptr, nullptr, nullptr};
   if (state != nullptr && state->arrays() == arrays_) in.hint = state->hint();
@@ -119,7 +119,7 @@ void DeviceCompressor::decompress(StreamView stream, std::span<const std::byte> 
                                   const SliceContext& context, float* output, std::size_t count,
                                   std::span<std::byte> workspace, const DecodeStatus& status,
                                   bool add) const {
-  const std::size_t expected = payload_bytes(count);
+  const std::size_t expected = payload_room(count, context.columns);
   if (payload.size() != expected) {
     throw Error(Code::Protocol, spec_ + " payload: size is " + std::to_string(payload.size()) +
                                     ", expected " + std::to_string(expected));

@@ -64,6 +64,14 @@ class DeviceCompressor {
   /// the host knows every size without asking the device.
   virtual std::size_t payload_bytes(std::size_t count) const = 0;
 
+  /// As those of the compressor: what SliceContext::columns adds to that, and then the whole.
+  virtual std::size_t column_bytes(std::size_t /*count*/, std::uint32_t /*columns*/) const {
+    return 0;
+  }
+  std::size_t payload_room(std::size_t count, std::uint32_t columns) const {
+    return payload_bytes(count) + column_bytes(count, columns);
+  }
+
   /// Arrays of the state: 0, or 1 with "+ef", or 2 with "+momentum" or "+ef21".
   std::size_t state_arrays() const noexcept { return arrays_; }
   /// State for a gradient of `count` elements, cleared in `stream`. For methods without arrays it
@@ -78,7 +86,7 @@ class DeviceCompressor {
   /// undefined, not shared by calls that may run at the same time. May be 0.
   virtual std::size_t workspace_bytes(std::size_t) const { return 0; }
 
-  /// Encodes `input` [count] into `payload` [payload_bytes(count)]; next values of `state` are
+  /// Encodes `input` [count] into `payload` [payload_room()]; next values of `state` are
   /// written for the elements from context.offset on. Error InvalidArgument if the state or the
   /// workspace does not fit, Unsupported beyond the format's limits.
   void compress(StreamView stream, const float* input, std::size_t count,
@@ -105,7 +113,7 @@ class DeviceCompressor {
 
   /// What decompress_to() adds up.
   struct Sum {
-    /// `payloads` payloads of payload_bytes(count) each. Each begins `stride` bytes after the one
+    /// `payloads` payloads of payload_room() each. Each begins `stride` bytes after the one
     /// before, which is a multiple of 16.
     const std::byte* first = nullptr;
     std::size_t payloads = 1;
@@ -114,10 +122,12 @@ class DeviceCompressor {
     float divisor = 1;
     /// The sum begins with what the output holds.
     bool add = false;
+    /// SliceContext::columns of the payloads.
+    std::uint32_t columns = 0;
   };
   /// output [count] = (first payload + second + ...) / divisor, in this order and in fp32, then
   /// rounded to `dtype`. These are the bits of decompress() for each payload, divide() and a cast,
-  /// but for which NaN it is. It needs no context. If any payload is bad, `status` is set and the
+  /// but for which NaN it is. It needs no other context. If any payload is bad, `status` is set and the
   /// output stays as it was.
   virtual void decompress_to(StreamView stream, const Sum& sum, void* output, DType dtype,
                              std::size_t count, const DecodeStatus& status) const;
@@ -151,7 +161,7 @@ class DeviceCompressor {
       : spec_(std::move(spec)), arrays_(arrays), momentum_(momentum) {}
 
   /// Error Unsupported if the payload of `count` elements is beyond the format's limit.
-  void check_count(std::size_t count) const;
+  void check_count(std::size_t count, std::uint32_t columns = 0) const;
   /// Methods whose states have masks always work on whole gradients.
   virtual DeviceCompressorState::Form state_form() const { return DeviceCompressorState::kPlain; }
   virtual void encode(StreamView stream, const Input& input, const SliceContext& context,

@@ -15,6 +15,9 @@ class DeviceFeedback final : public DeviceCompressor {
   std::size_t payload_bytes(std::size_t count) const override {
     return base_->payload_bytes(count);
   }
+  std::size_t column_bytes(std::size_t count, std::uint32_t columns) const override {
+    return base_->column_bytes(count, columns);
+  }
   std::size_t workspace_bytes(std::size_t count) const override {
     return feedback_.room_bytes(count) + base_->workspace_bytes(count);
   }

@@ -1,9 +1,11 @@
 // DeviceCompressor of lean (compressors/methods/quantisers/lean.cpp). Each call is one kernel, which
-// reads or writes fp32, fp16 or bf16 itself. No warp waits for another.
+// reads or writes fp32, fp16 or bf16 itself. To encode a matrix, another one measures its columns
+// first. No warp waits for another.
 #include <cmath>
 #include <string>
 
 #include "compressors/wire/wire_ids.hpp"
+#include "cuda/compressors/lean_columns.cuh"
 #include "cuda/compressors/lean_dithered.cuh"
 #include "cuda/compressors/lean_narrow.cuh"
 #include "cuda/compressors/lean_tile.cuh"
@@ -38,6 +40,13 @@ __device__ inline Tile<kType> own_tile(const void* array, std::size_t count) {
           count - start};
 }
 
+template <DType kType>
+__global__ __launch_bounds__(kThreads) void measure_columns(const void* input,
+                                                            const lean::Layout layout,
+                                                            std::byte* body) {
+  lean_tile::measure_group<kType>(input, layout, blockIdx.x * kWarps + threadIdx.x / 32, body);
+}
+
 template <class Codec>
 struct Encoding {
   const void* input;
@@ -64,6 +73,8 @@ __global__ __launch_bounds__(kThreads) void encode_blocks(const Encoding<Codec> 
   float x[kBlock];
   lean_tile::load(tile, stages[threadIdx.x / 32], x);
   if (block >= job.layout.blocks()) return;
+  if (job.layout.columns != 0)
+    lean_tile::scale_columns<true>(body, job.layout, block, stages[threadIdx.x / 32], x);
   const auto coded = Codec::encode_block(x, job.layout.count - block * kBlock, job.layout.bits,
                                          job.places, job.seed, block);
   Codec::store_block(coded, job.layout, block, body);
@@ -82,8 +93,8 @@ struct Decoding {
 /// Calls use(x) with this lane's block of payload `index`. All lanes of the warp call it.
 template <class Codec, class Use>
 __device__ __forceinline__ void decode_payload(const Decoding& job, std::size_t index,
-                                               typename Codec::Places& places, bool& is_right,
-                                               const Use& use) {
+                                               typename Codec::Places& places, Stage& stage,
+                                               bool& is_right, const Use& use) {
   const std::byte* const payload = job.sum.first + index * job.sum.stride;
   const std::byte* const body = payload + compressors::kHeaderBytes;
   const auto coded = Codec::load_block(body, job.layout, own_block());
@@ -95,12 +106,17 @@ __device__ __forceinline__ void decode_payload(const Decoding& job, std::size_t 
   __syncwarp();
   // If the two ways met before the block is used, nvcc would spill it from the registers.
   float x[kBlock];
+  const auto scale_and_use = [&] {
+    if (job.layout.columns != 0)
+      lean_tile::scale_columns<false>(body, job.layout, own_block(), stage, x);
+    use(x);
+  };
   if (__ballot_sync(kAllLanes, !Codec::is_ordinary(coded)) == 0) {
     Codec::template decode_block<true>(coded, job.layout.bits, places, seed, own_block(), x);
-    use(x);
+    scale_and_use();
   } else {
     Codec::template decode_block<false>(coded, job.layout.bits, places, seed, own_block(), x);
-    use(x);
+    scale_and_use();
   }
 }
 
@@ -128,10 +144,11 @@ __global__ __launch_bounds__(kThreads,
     for (float& value : sum) value = -0.0f;  // adding to it changes no bit
     if (job.sum.add) lean_tile::load(tile, stages[warp], sum);
     for (std::size_t index = 0; index < job.sum.payloads; ++index) {
-      decode_payload<Codec>(job, index, places[warp], is_right, [&](const float (&x)[kBlock]) {
+      const auto add = [&](const float (&x)[kBlock]) {
 #pragma unroll
         for (int i = 0; i < kBlock; ++i) sum[i] = __fadd_rn(sum[i], x[i]);
-      });
+      };
+      decode_payload<Codec>(job, index, places[warp], stages[warp], is_right, add);
     }
     if (job.factor == 0) {
 #pragma unroll
@@ -142,7 +159,7 @@ __global__ __launch_bounds__(kThreads,
     }
     store(sum);
   } else {
-    decode_payload<Codec>(job, 0, places[warp], is_right, store);
+    decode_payload<Codec>(job, 0, places[warp], stages[warp], is_right, store);
   }
 }
 
@@ -175,17 +192,29 @@ class DeviceLean final : public DeviceCompressor {
   std::size_t payload_bytes(std::size_t count) const override {
     return compressors::kHeaderBytes + lean::Layout{count, bits_}.body_bytes();
   }
+  std::size_t column_bytes(std::size_t count, std::uint32_t columns) const override {
+    return lean::Layout(count, bits_, columns).scale_bytes();
+  }
   bool is_fused() const override { return true; }
 
   using DeviceCompressor::compress;
   void compress(StreamView stream, const void* input, DType dtype, std::size_t count,
                 const SliceContext& context, std::byte* payload) const override {
-    check_count(count);
+    check_count(count, context.columns);
+    const lean::Layout layout(count, bits_, context.columns);
+    if (layout.tile_count > 0) {
+      using LeanMeasurer = void (*)(const void*, lean::Layout, std::byte*);
+      const LeanMeasurer measurer = for_dtype(
+          dtype, [](auto type) -> LeanMeasurer { return measure_columns<decltype(type)::value>; });
+      const std::size_t warps = layout.tile_count * lean::bases_for(layout.columns);
+      measurer<<<blocks_for(warps, kWarps), kThreads, 0, stream.get()>>>(
+          input, layout, payload + compressors::kHeaderBytes);
+    }
     using LeanEncoder = void (*)(Encoding<Codec>);
     const LeanEncoder kernel = for_dtype(dtype, [](auto type) -> LeanEncoder {
       return encode_blocks<Codec, decltype(type)::value>;
     });
-    Encoding<Codec> job{input, payload, header(count), {count, bits_}, lean::seed_of(context), {}};
+    Encoding<Codec> job{input, payload, header(layout), layout, lean::seed_of(context), {}};
     for (std::uint32_t place = 0; place < kBlock; ++place) job.places.set(job.seed, place, true);
     kernel<<<blocks_for(job.layout.blocks(), kThreads), kThreads, 0, stream.get()>>>(job);
     check_launch("lean encode");
@@ -193,21 +222,21 @@ class DeviceLean final : public DeviceCompressor {
 
   void decompress_to(StreamView stream, const Sum& sum, void* output, DType dtype,
                      std::size_t count, const DecodeStatus& status) const override {
-    check_count(count);
-    if (sum.payloads == 0 ||
-        (sum.payloads > 1 && (sum.stride % 16 != 0 || sum.stride < payload_bytes(count)))) {
+    check_count(count, sum.columns);
+    const std::size_t bytes = payload_room(count, sum.columns);
+    if (sum.payloads == 0 || (sum.payloads > 1 && (sum.stride % 16 != 0 || sum.stride < bytes))) {
       throw Error(
           Code::InvalidArgument,
           "lean: give one payload, or several whose stride is a multiple of 16 and at least " +
-              std::to_string(payload_bytes(count)));
+              std::to_string(bytes));
     }
     launch_decoder(stream, sum, output, dtype, count, status.device());
   }
 
  private:
-  PayloadHeader header(std::size_t count) const {
-    PayloadHeader made = make_header(compressors::wire_id::kLean, static_cast<std::uint8_t>(bits_),
-                                     count, payload_bytes(count));
+  PayloadHeader header(const lean::Layout& layout) const {
+    PayloadHeader made = make_header(compressors::wire_id::kLean, layout.flags(), layout.count,
+                                     compressors::kHeaderBytes + layout.body_bytes());
     made.wire_version = lean::wire_version(bits_);
     return made;
   }
@@ -222,8 +251,8 @@ class DeviceLean final : public DeviceCompressor {
     });
     int exponent = 0;
     const bool is_exact = std::frexp(sum.divisor, &exponent) == 0.5f && exponent > -126;
-    const Decoding job{sum,  output, header(count), {count, bits_}, is_exact ? 1 / sum.divisor : 0,
-                       fault};
+    const lean::Layout layout(count, bits_, sum.columns);
+    const Decoding job{sum, output, header(layout), layout, is_exact ? 1 / sum.divisor : 0, fault};
     kernel<<<blocks_for(job.layout.blocks(), kThreads), kThreads, 0, stream.get()>>>(job);
     check_launch("lean decode");
   }
@@ -232,10 +261,10 @@ class DeviceLean final : public DeviceCompressor {
               std::byte* payload, std::byte*) const override {
     compress(stream, input.gradient, DType::Float32, input.count, context, payload);
   }
-  void decode(StreamView stream, const Output& output, const SliceContext&,
+  void decode(StreamView stream, const Output& output, const SliceContext& context,
               std::byte*) const override {
-    launch_decoder(stream, {.first = output.payload, .add = output.add}, output.values,
-                   DType::Float32, output.count, output.fault);
+    launch_decoder(stream, {.first = output.payload, .add = output.add, .columns = context.columns},
+                   output.values, DType::Float32, output.count, output.fault);
   }
 
   int bits_;
@@ -246,7 +275,9 @@ class DeviceLean final : public DeviceCompressor {
 std::unique_ptr<DeviceCompressor> make_device_lean(const MethodParameters& parameters) {
   if (lean::is_narrow(parameters.bits))
     return std::make_unique<DeviceLean<lean_tile::NarrowCodec>>(parameters);
-  return std::make_unique<DeviceLean<lean_tile::DitheredCodec>>(parameters);
+  if (parameters.bits == lean::kWideBits)
+    return std::make_unique<DeviceLean<lean_tile::DitheredCodec<true>>>(parameters);
+  return std::make_unique<DeviceLean<lean_tile::DitheredCodec<false>>>(parameters);
 }
 
 const void* lean_kernel() {

@@ -1,14 +1,18 @@
-// A block of lean with 3 or 4 bits, in the registers of one lane.
+// A block of lean with 3, 4 or 8 bits, in the registers of one lane.
 #pragma once
 
 #include "cuda/compressors/lean_tile.cuh"
 
 namespace tersum::gpu::lean_tile {
 
+/// With kIsWide the codes have 8 bits, and otherwise 3 or 4.
+template <bool kIsWide>
 struct DitheredCodec {
   static constexpr int kWords = lean::kWords;
+  /// The lowest bits of each code that lie in further words of their own.
+  static constexpr int kLowBits = kIsWide ? 4 : 0;
   /// Thread blocks on a multiprocessor. With more, a decoder would spill registers.
-  static constexpr int kDecodersPerSm = 4;
+  static constexpr int kDecodersPerSm = kIsWide ? 3 : 4;
 
   /// What all blocks of a payload share.
   struct alignas(16) Places {
@@ -30,6 +34,7 @@ struct DitheredCodec {
   struct Coded {
     std::uint32_t words[kWords];
     std::uint32_t step;
+    std::uint32_t lows[kWords];  ///< only with kIsWide
   };
 
   /// True if one of the first `filled` elements is zero. Then `words`, which were 0, tell all zeros.
@@ -59,7 +64,7 @@ struct DitheredCodec {
     for (int i = 0; i < kBlock; ++i) x[i] = __fmul_rn(x[i], places.factors[i]);
     hadamard(x);
     // Each result depends on each element, so one tells whether all are finite.
-    if (magnitude_of(x[0]) >= kInfinityBits) return {{}, lean::kPoisoned};
+    if (magnitude_of(x[0]) >= kInfinityBits) return {{}, lean::kPoisoned, {}};
     const float largest = extreme<true>(x);
     if (largest == 0) return {};
     const int width = masked ? bits - 1 : bits;
@@ -68,16 +73,18 @@ struct DitheredCodec {
     const float inverse = __frcp_rn(float_of(step << 16));
     const float rounder = lean::kRounder + static_cast<float>(lean::centre(width));
     // Codes are added with the rounder's bits above them, which are taken off once.
-    const std::uint32_t levels = 1u << width;
+    const std::uint32_t levels = 1u << (width - kLowBits);
     std::uint32_t rounders = 0;
 #pragma unroll
     for (int k = 7; k >= 0; --k) {
-      rounders = rounders * levels + kIntegerOffsetBits;
+      rounders = rounders * levels + (kIntegerOffsetBits >> kLowBits);
 #pragma unroll
       for (int j = 0; j < kWords; ++j) {
         const int i = k * kWords + j;
         const float steps = __fadd_rn(__fmul_rn(x[i], inverse), places.dither(i, of_block));
-        coded.words[j] = coded.words[j] * levels + bits_of(__fadd_rn(steps, rounder));
+        const std::uint32_t code = bits_of(__fadd_rn(steps, rounder));
+        coded.words[j] = coded.words[j] * levels + (code >> kLowBits);
+        if constexpr (kIsWide) coded.lows[j] = coded.lows[j] << kLowBits | (code & 15u);
       }
     }
 #pragma unroll
@@ -100,9 +107,11 @@ struct DitheredCodec {
 #pragma unroll
     for (int i = 0; i < kBlock; ++i) {
       std::uint32_t& word = coded.words[i % kWords];
-      const float code = float_of((word & ((1u << width) - 1)) | kIntegerOffsetBits);
-      word >>= width;
-      x[i] = __fsub_rn(__fsub_rn(code, rounder), places.dither(i, of_block));
+      std::uint32_t code = (word & ((1u << (width - kLowBits)) - 1)) << kLowBits;
+      word >>= width - kLowBits;
+      if constexpr (kIsWide) code |= coded.lows[i % kWords] >> i / kWords * kLowBits & 15u;
+      const float level = __fsub_rn(float_of(code | kIntegerOffsetBits), rounder);
+      x[i] = __fsub_rn(level, places.dither(i, of_block));
     }
     hadamard(x);
     scale_back(x, step, places.factors);
@@ -119,7 +128,12 @@ struct DitheredCodec {
                                      std::size_t block, std::byte* body) {
     const auto& w = coded.words;
     std::byte* const at = body + block * layout.block_bytes();
-    if (layout.bits == 4) {
+    if constexpr (kIsWide) {
+      const auto& low = coded.lows;
+      reinterpret_cast<uint4*>(at)[2] = make_uint4(low[0], low[1], low[2], low[3]);
+      reinterpret_cast<uint4*>(at)[3] = make_uint4(low[4], low[5], low[6], low[7]);
+    }
+    if (kIsWide || layout.bits == 4) {
       reinterpret_cast<uint4*>(at)[0] = make_uint4(w[0], w[1], w[2], w[3]);
       reinterpret_cast<uint4*>(at)[1] = make_uint4(w[4], w[5], w[6], w[7]);
     } else {
@@ -143,15 +157,16 @@ struct DitheredCodec {
     const std::byte* const at = body + block * layout.block_bytes();
     const std::uint32_t step =
         reinterpret_cast<const std::uint16_t*>(body + layout.steps_at())[block];
-    if (layout.bits == 4) {
-      const uint4 a = reinterpret_cast<const uint4*>(at)[0],
-                  b = reinterpret_cast<const uint4*>(at)[1];
-      return {{a.x, a.y, a.z, a.w, b.x, b.y, b.z, b.w}, step};
+    if (kIsWide || layout.bits == 4) {
+      const auto* const fours = reinterpret_cast<const uint4*>(at);
+      const uint4 a = fours[0], b = fours[1];
+      const uint4 c = kIsWide ? fours[2] : uint4{}, d = kIsWide ? fours[3] : uint4{};
+      return {{a.x, a.y, a.z, a.w, b.x, b.y, b.z, b.w}, step, {c.x, c.y, c.z, c.w, d.x, d.y, d.z, d.w}};
     }
     const auto* const pairs = reinterpret_cast<const uint2*>(at);
     const uint2 a = pairs[0], b = pairs[1], c = pairs[2];
     const std::uint32_t packed[6] = {a.x, a.y, b.x, b.y, c.x, c.y};
-    Coded coded{{}, step};
+    Coded coded{{}, step, {}};
 #pragma unroll
     for (int j = 0; j < kWords; ++j) {
       coded.words[j] = (packed[j / 2] >> (j % 2 * 16) & 0xffffu) |

@@ -99,6 +99,11 @@ __global__ __launch_bounds__(kThreads) void copy_all(const CopyEnds* copies, std
   }
 }
 
+__global__ __launch_bounds__(kThreads) void copy_rows(std::byte* to, const std::byte* from,
+                                                      std::size_t bytes, std::size_t stride) {
+  copy_in_block(to + blockIdx.x * bytes, from + blockIdx.x * stride, bytes);
+}
+
 }  // namespace
 
 void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
@@ -122,6 +127,14 @@ void copy_all_by_kernel(StreamView stream, const CopyEnds* copies, std::size_t c
   if (blocks == 0) return;
   copy_all<<<blocks, kThreads, 0, stream.get()>>>(copies, count, bytes, steps);
   check_launch("copy_all");
+}
+
+void copy_rows_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
+                         std::size_t rows, std::size_t stride) {
+  if (bytes == 0 || rows == 0) return;
+  copy_rows<<<static_cast<unsigned>(rows), kThreads, 0, stream.get()>>>(
+      static_cast<std::byte*>(to), static_cast<const std::byte*>(from), bytes, stride);
+  check_launch("copy_rows");
 }
 
 std::vector<int> built_capabilities() {  // here, because only nvcc knows them

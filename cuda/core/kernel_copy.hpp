@@ -22,6 +22,11 @@ inline constexpr unsigned kPcieBlocks = 16;
 void copy_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
                     unsigned most_blocks = kPcieBlocks);
 
+/// Copies `rows` runs of `bytes`, which begin `stride` bytes apart, to one run. It is one such kernel
+/// with a block for each row, so it suits a few short rows.
+void copy_rows_by_kernel(StreamView stream, void* to, const void* from, std::size_t bytes,
+                         std::size_t rows, std::size_t stride);
+
 /// Copies device memory to pageable host memory by such kernels, through a pinned buffer that the
 /// process keeps for each device, and blocks. Unlike cudaMemcpy(), it goes on while another thread
 /// waits inside CUDA, as behind a kernel of NCCL.

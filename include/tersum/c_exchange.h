@@ -3,6 +3,7 @@
 #pragma once
 
 #include "tersum/c_communicator.h"
+#include "tersum/exchange/c_gradient.h"
 
 #ifdef __cplusplus
 extern "C" {
@@ -12,23 +13,6 @@ extern "C" {
  * from any thread; wait for each where it is needed; then commit. The first submit after the last
  * one of a step commits by itself: nobody has to wait in between. */
 typedef struct tersum_exchange tersum_exchange_t;
-
-/** One gradient of the model. Start from zeros. Texts are copied.
- * 0 and NULL mean: fp32, in host memory, compressed as the settings say. */
-typedef struct tersum_gradient {
-  const char* key;        /**< unique name: "conv1.weight" */
-  size_t count;           /**< elements */
-  tersum_dtype_t dtype;   /**< 0: fp32. Integers: see allow_integers. Not bool */
-  int position;           /**< place in the forward pass: 0 is needed first, the most urgent */
-  const char* compressor; /**< "topk:ratio=0.01+ef" for this gradient; NULL: the settings decide */
-  int on_device;          /**< 1: on the GPU that is current when the exchange is made */
-  int owner; /**< 0: all ranks get the result; r + 1: only rank r, as in a reduce-scatter */
-  const size_t* shape; /**< the tensor's sizes, for compressors that look at them (powersgd) */
-  size_t dimensions;   /**< how many these are; 0: a vector */
-  /** 1: if its compressor returns the velocity v' = m v + g, the result is v' - m v, from which SGD
-   * with the same momentum computes v' again. */
-  int undoes_momentum;
-} tersum_gradient_t;
 
 /** Settings of one exchange. Start from TERSUM_EXCHANGE_OPTIONS_INIT. 0 and NULL mean: as the
  * communicator's settings say. */

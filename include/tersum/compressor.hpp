@@ -78,6 +78,11 @@ struct CompressorTraits {
   bool counts_ranks = false;
   /// The result is a step of an optimizer of its own, so no other method can stand in for it.
   bool defines_update = false;
+  /// If not 0, the method looks at SliceContext::columns, and a matrix is cut only between tiles of
+  /// so many rows. A rest of less than half a tile stays with the last one.
+  std::size_t tile_rows = 0;
+  /// With a state, no payload may begin inside a run of so many elements.
+  std::size_t state_block = 1;
 };
 
 /// Which elements are compressed, when and by whom. Random draws depend on this alone: so runs
@@ -91,6 +96,8 @@ struct SliceContext {
   std::uint64_t offset = 0;
   /// Who encodes; kReducerRank when the owner of a shard encodes the sum.
   std::uint32_t rank = 0;
+  /// The length of a row if the elements are tiles of a matrix, and else 0.
+  std::uint32_t columns = 0;
 };
 inline constexpr std::uint32_t kReducerRank = 0xffffffffu;
 
@@ -120,11 +127,21 @@ class Compressor {
   /// Largest payload of `count` elements, with its header. Holds for every count, 0 included.
   virtual std::size_t max_payload_bytes(std::size_t count) const = 0;
 
+  /// What a payload has beyond that if SliceContext::columns is `columns`, and then the whole of it.
+  virtual std::size_t column_bytes(std::size_t /*count*/, std::uint32_t /*columns*/) const {
+    return 0;
+  }
+  std::size_t payload_room(std::size_t count, std::uint32_t columns) const {
+    return max_payload_bytes(count) + column_bytes(count, columns);
+  }
+
   /// State for a gradient of `count` elements, or null if the method remembers nothing.
-  virtual std::unique_ptr<CompressorState> make_state(std::size_t count) const;
+  virtual std::unique_ptr<CompressorState> make_state(std::size_t /*count*/) const {
+    return nullptr;
+  }
 
   /// Encodes `input` and returns the bytes written.
-  /// - `payload` has room for max_payload_bytes(input.size()) and is aligned to 8 bytes.
+  /// - `payload` has room for payload_room(input.size(), context.columns) and is aligned to 8 bytes.
   /// - `state` is that of the whole gradient; `input` begins at its element context.offset.
   /// - Calls for different parts of one gradient may run at the same time.
   /// - Must not allocate memory.
@@ -142,27 +159,17 @@ class Compressor {
                               float scale, std::span<float> accumulator) const = 0;
 
   /// Sparse methods set values[i] = 0 for every element i in the payload. Others do nothing.
-  virtual void clear_sent(std::span<const std::byte> payload, const SliceContext& context,
-                          std::span<float> values) const;
+  virtual void clear_sent(std::span<const std::byte> /*payload*/, const SliceContext& /*context*/,
+                          std::span<float> /*values*/) const {}
 
   /// `result`, the sum or average of what all ranks have sent of these elements, becomes what the
   /// ranks get. Methods leave it as it is, unless they send something else than gradients.
-  virtual void receive(std::span<float> result, const SliceContext& context,
-                       CompressorState* state) const;
+  virtual void receive(std::span<float> /*result*/, const SliceContext& /*context*/,
+                       CompressorState* /*state*/) const {}
 
   /// Recompress only: what the owner of a shard encodes the sum with. Null: this object.
-  virtual std::shared_ptr<const Compressor> reducer() const;
+  virtual std::shared_ptr<const Compressor> reducer() const { return nullptr; }
 };
-
-inline std::unique_ptr<CompressorState> Compressor::make_state(std::size_t) const {
-  return nullptr;
-}
-inline void Compressor::clear_sent(std::span<const std::byte>, const SliceContext&,
-                                   std::span<float>) const {}
-inline void Compressor::receive(std::span<float>, const SliceContext&, CompressorState*) const {}
-inline std::shared_ptr<const Compressor> Compressor::reducer() const {
-  return nullptr;
-}
 
 /// Parameters of one method in a spec, as typed values: "ratio=0.01" is get_double("ratio", ...).
 /// Error InvalidArgument names a value out of range.

@@ -26,6 +26,7 @@
 #include "tersum/c_streams.h"
 #include "tersum/c_sync.h"
 #include "tersum/exchange/c_fetch.h"
+#include "tersum/exchange/c_gradient.h"
 #include "tersum/exchange/c_memory.h"
 #include "tersum/exchange/c_sizes.h"
 #include "tersum/exchange/c_state.h"

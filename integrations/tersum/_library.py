@@ -63,12 +63,20 @@ class CallOptions(ctypes.Structure):
                 ("compressor", c_char_p), ("detached", c_int)]
 
 
+class Segment(ctypes.Structure):
+    """tersum_segment_t"""
+
+    _fields_ = [("name", c_char_p), ("count", c_size_t), ("shape", POINTER(c_size_t)), ("dimensions", c_size_t),
+                ("first", c_size_t)]
+
+
 class Gradient(ctypes.Structure):
     """tersum_gradient_t"""
 
     _fields_ = [("key", c_char_p), ("count", c_size_t), ("dtype", c_int), ("position", c_int),
                 ("compressor", c_char_p), ("on_device", c_int), ("owner", c_int), ("shape", POINTER(c_size_t)),
-                ("dimensions", c_size_t), ("undoes_momentum", c_int)]
+                ("dimensions", c_size_t), ("undoes_momentum", c_int), ("segments", POINTER(Segment)),
+                ("segment_count", c_size_t)]
 
 
 class ExchangeOptions(ctypes.Structure):

@@ -63,6 +63,12 @@ std::vector<Gradient> gradients_of(const tersum_gradient_t* gradients, std::size
     if (given.owner != 0) gradient.owner = given.owner - 1;
     gradient.shape = shape_of(given, name);
     gradient.undoes_momentum = given.undoes_momentum != 0;
+    for (std::size_t s = 0; s < given.segment_count; ++s) {
+      const tersum_segment_t& segment = (&required(given.segments, (name + ".segments").c_str()))[s];
+      const std::string own = name + ".segments[" + std::to_string(s) + "]";
+      gradient.segments.push_back({&required(segment.name, (own + ".name").c_str()), segment.count,
+                                   shape_of(segment, own), segment.first});
+    }
     result.push_back(std::move(gradient));
   }
   return result;

@@ -6,10 +6,12 @@
 #include <string>
 #include <vector>
 
+#include "compressors/rounds/method.hpp"
 #include "compressors/rules.hpp"
 #include "src/api/c_api.hpp"
 #include "src/delta/memory.hpp"
 #include "src/delta/sizes.hpp"
+#include "src/exchange/matrices.hpp"
 #include "src/exchange/sizes/device_sizes.hpp"
 #include "src/planner/current_exchange.hpp"
 #include "src/session/join.hpp"
@@ -54,6 +56,7 @@ tersum_sizes_t sizes_of_load(const tersum_load_t& load) {
       .most_on_host = static_cast<std::size_t>(std::ranges::max(counts)),
       .elements = load.gradient_elements,
       .bytes = load.gradient_bytes,
+      .longest_row = load.longest_row,
       .has_owners = load.has_owners != 0,
       .has_rules = load.has_rules != 0,
       .sizes = runtime::device_slice_sizes({load.slice_bytes, load.credit_bytes}, load.hosts == 1)};
@@ -83,6 +86,15 @@ int tersum_host_id(int rank, const char** id) {
     thread_local std::string text;
     text = tersum::host_id_of(config, rank);
     result = text.c_str();
+  });
+}
+
+int tersum_row_length(const size_t* shape, size_t dimensions, uint64_t* length) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    auto& result = required(length, "length");
+    const std::span sizes(dimensions > 0 ? &required(shape, "shape") : nullptr, dimensions);
+    result = tersum::row_length(sizes, tersum::compressors::element_count(sizes));
   });
 }
 

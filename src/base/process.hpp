@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <memory>
 #include <utility>
+#include <vector>
 
 #include "tersum/error.hpp"
 
@@ -28,6 +29,9 @@ class Entry {
  private:
   std::uint64_t key_ = 0;  // 0: in no list
 };
+
+/// Returns the sessions that live in this process.
+std::vector<std::shared_ptr<Session>> sessions();
 
 /// True from the moment at which exit() has come to the sessions.
 bool exits() noexcept;

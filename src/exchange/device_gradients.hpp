@@ -42,9 +42,10 @@ class DeviceGradients {
 
   /// The same of pinned host memory.
   virtual std::byte* allocate_pinned(std::size_t bytes) = 0;
-  /// Puts a copy into that memory into `stream`. Does not block.
-  virtual void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes,
-                              Stream stream) = 0;
+  /// Puts into `stream` a copy into that memory, of `rows` runs of `bytes` that begin `stride` bytes
+  /// apart. Does not block.
+  virtual void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes, std::size_t rows,
+                              std::size_t stride, Stream stream) = 0;
 
   /// Error InvalidArgument, which begins with `name`, unless `data` is memory of this device.
   virtual void check_memory(const void* data, const std::string& name) const = 0;

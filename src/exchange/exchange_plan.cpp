@@ -69,6 +69,12 @@ void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken)
                     gradient.shape_text());
   if (gradient.count > kMostElements)
     gradient.refuse(" has " + std::to_string(gradient.count) + " elements: beyond any memory");
+  std::size_t listed = 0;
+  for (const GradientSegment& segment : gradient.segments)
+    listed += std::min(segment.count, kMostElements + 1);
+  if (!gradient.segments.empty() && listed != gradient.count)
+    gradient.refuse(" has " + std::to_string(gradient.count) + " elements, but its segments have " +
+                    std::to_string(listed));
   if (gradient.on_device()) return;  // its device will say
   const std::uint64_t memory = machine_bytes();
   if (gradient.bytes() > memory - taken)
@@ -145,7 +151,7 @@ std::string description_of(const ExchangePlan& plan,
                            const scheduler::Plan& cut) {
   std::string text = "operator " + std::string(to_string(plan.op)) + ", seed " +
                      std::to_string(plan.seed) + "\n" + scheduler::describe(inputs, cut);
-  for (std::size_t g = 0; g < inputs.size(); ++g)  // nobody else looks at shapes
+  for (std::size_t g = 0; g < inputs.size(); ++g)  // the stretches have all that others see of shapes
     if (plan.gradients[g].method->traits().aggregation == Aggregation::Rounds)
       text += "gradient " + inputs[g].key + " shape=" + plan.gradients[g].shape_text() + "\n";
   if (plan.schedule.policy == scheduler::Policy::Dear) text += "policy dear\n";  // other messages
@@ -256,6 +262,8 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     inputs.push_back({gradient.key, gradient.count, element_bytes(gradient.dtype),
                       gradient.position, group_of(gradient, gradient.on_device()),
                       traits.name == "none" ? 1 : traits.block_count, gradient.owner.value_or(-1)});
+    gradient.matrices = matrices_in(gradient, *gradient.method);
+    inputs.back().stretches = stretches_of(gradient.matrices, gradient.count, traits.tile_rows);
     if (residuals_by_host && gradient.has_state && !gradient.owner && may_go_by_host(gradient))
       inputs.back().period = hosts.period();
     elements += gradient.count * (gradient.owner ? 1 : 2);

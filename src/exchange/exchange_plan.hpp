@@ -17,6 +17,7 @@
 #include "scheduler/scheduler.hpp"
 #include "src/exchange/device_gradients.hpp"
 #include "src/exchange/host_layout.hpp"
+#include "src/exchange/matrices.hpp"
 #include "src/exchange/momentum/velocities.hpp"
 #include "src/exchange/slice_job.hpp"
 #include "src/session/session.hpp"
@@ -45,6 +46,7 @@ struct PlannedGradient : Gradient {
   std::shared_ptr<const Compressor> method, reducer;
   /// If set, the payloads are of this cast to the gradient's own 16 bits, although `method` is none.
   std::shared_ptr<const Compressor> cast;
+  std::vector<Matrix> matrices;  ///< whose columns `method` scales, in their order
   std::uint64_t name_hash = 0;
   std::vector<std::uint32_t> slices;
   bool has_state = false;  ///< its compressor remembers something between steps

@@ -160,12 +160,14 @@ std::shared_ptr<ExchangeState> ExchangeState::open_plan(const Communicator& comm
   // A vote on a split would be lost at a rank that has not opened the exchange yet.
   if (std::ranges::any_of(plan->slices, [](const auto& one) { return one.gradients.size() > 1; }))
     Communicator(communicator).barrier().wait();
-  if (Session& session = *members->session; !session.config().metrics.empty())
-    state->sampler_ = QualitySampler::make(*plan, *memory, session.engine().counters());
+  runtime::Engine& engine = members->session->engine();
+  state->sampler_ = QualitySampler::make(*plan, *memory, engine.counters().quality,
+                                         !members->session->config().metrics.empty(),
+                                         communicator.rank() == 0 ? &engine.logger() : nullptr);
   Jobs jobs;
   for (std::uint32_t slice = 0; slice < plan->slices.size(); ++slice)
     jobs.push_back(memory->make_job(slice, ExchangeMemory::kAfterWarmup));
-  if (communicator.rank() == 0) log_notes(*plan, jobs, members->session->engine().logger());
+  if (communicator.rank() == 0) log_notes(*plan, jobs, engine.logger());
   std::erase_if(jobs, [](const auto& job) { return job->device == nullptr; });
   if (device != nullptr)
     device->prepare(jobs, warmup_jobs(*plan, *memory), plan->schedule.credit_bytes);
@@ -232,11 +234,13 @@ Work ExchangeState::submit(std::span<const Submission> bucket, Stream stream) {
   }
   if (sampler_ && submitted_count_ == 0 && sampler_->has_samples(round_) && all_done(earlier_) &&
       !runtime::Engine::on_any_engine_thread()) {
-    // Committed states stay as they are until this bucket has been exchanged.
-    lock.unlock();
-    rounds_->settle();
-    lock.lock();
-    if (sampler_->has_samples(round_)) sampler_->evaluate();
+    const bool with_residuals = sampler_->wants_residuals();
+    if (with_residuals) {  // Committed states stay as they are until this bucket is exchanged.
+      lock.unlock();
+      rounds_->settle();
+      lock.lock();
+    }
+    if (sampler_->has_samples(round_)) sampler_->evaluate(with_residuals);
   }
   Works works;
   std::vector<HandedOver> handed_over;

@@ -145,7 +145,7 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   Works works_;               ///< of this round, by gradient; null: not submitted
   Works earlier_;             ///< of rounds before, which may still be under way
   std::map<std::size_t, std::shared_ptr<WorkState>> released_;  ///< by set_aside() in this round
-  std::unique_ptr<QualitySampler> sampler_;  ///< null without TERSUM_METRICS
+  std::unique_ptr<QualitySampler> sampler_;  ///< null if nothing is measured
   std::size_t submitted_count_ = 0;
   std::thread::id submitter_;  ///< of the last gradient
   bool has_several_submitters_ = false;

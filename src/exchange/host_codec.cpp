@@ -96,8 +96,8 @@ class Payloads {
 std::size_t append_payload(const Compressor& compressor, std::span<const float> values,
                            const SliceContext& context, CompressorState* state,
                            std::span<std::byte> out, std::size_t at) {
-  const std::size_t bytes = compressor.compress(
-      values, context, state, out.subspan(at, compressor.max_payload_bytes(values.size())));
+  const auto room = out.subspan(at, compressor.payload_room(values.size(), context.columns));
+  const std::size_t bytes = compressor.compress(values, context, state, room);
   const std::size_t stride = payload_stride(bytes);
   if (at + stride <= out.size())
     std::memset(out.data() + at + bytes, 0, stride - bytes);  // no stray bytes on the wire
@@ -298,7 +298,7 @@ Task<std::span<const std::byte>> HostCodec::encode_bodies() {
     std::size_t at = 0;
     for (std::size_t i = 0; i < parts_.size(); ++i) {
       const Piece& piece = parts_[i];
-      auto payload = payloads_.subspan(at, compressor.max_payload_bytes(piece.count));
+      auto payload = payloads_.subspan(at, compressor.payload_room(piece.count, piece.columns()));
       sizes_[i] =
           compressor.compress(input_of(piece), piece.part->context, piece.part->state, payload);
       if (sizes_[i] > kHeader)

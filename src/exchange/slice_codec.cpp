@@ -9,18 +9,33 @@
 
 #include "compressors/wire/lean_format.hpp"
 #include "compressors/wire/payload.hpp"
+#include "compressors/wire/row_tiles.hpp"
 #include "src/collectives/collectives.hpp"
 
 namespace tersum::runtime {
 
+static compressors::RowTiles tiles_of(const SliceJob& job, const SlicePart& part) {
+  return {part.count, job.compressor->traits().tile_rows * part.context.columns};
+}
+
+/// Moves a cut before `element` of a part to an edge of its tiles. It rounds by a fraction that
+/// changes from part to part: where ranks outnumber tiles, the nearest edges would always give the
+/// work, and the bytes, to the same ranks.
+static std::size_t permitted_cut(const SliceJob& job, const SlicePart& part, std::size_t element) {
+  if (part.context.columns == 0) return element;
+  constexpr std::uint64_t kGoldenRatio = 0x9e3779b97f4a7c15U;
+  const compressors::RowTiles tiles = tiles_of(job, part);
+  const std::uint64_t fraction = (part.context.key + part.offset / tiles.size * kGoldenRatio) >> 48;
+  return tiles.begin((element * tiles.number() + (fraction * part.count >> 16)) / part.count);
+}
+
 static std::vector<Pieces> share_out_each_part(const SliceJob& job, int ranks) {
   std::vector<Pieces> owned(static_cast<std::size_t>(ranks));
-  const std::size_t unit = job.share_unit;
   for (const Piece& whole : whole_parts(job)) {
-    const Partition shares{(whole.count + unit - 1) / unit, ranks};
     for (int r = 0; r < ranks; ++r) {
-      const std::size_t from = shares.offset(r) * unit,
-                        to = std::min(whole.count, shares.offset(r + 1) * unit);
+      const std::size_t tile = tiles_of(job, *whole.part).size,
+                        from = compressors::share_begin(whole.count, job.share_unit, tile, ranks, r),
+                        to = compressors::share_begin(whole.count, job.share_unit, tile, ranks, r + 1);
       if (from < to)
         owned[static_cast<std::size_t>(r)].push_back({whole.part, from, to - from, whole.at + from});
     }
@@ -52,9 +67,10 @@ std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block)
       const std::size_t begin = std::max(first, shares.offset(r)),
                         end = std::min(first + blocks, shares.offset(r + 1));
       if (begin >= end) continue;
-      const std::size_t from = (begin - first) * block,
-                        to = std::min(part.count, (end - first) * block);
-      owned[static_cast<std::size_t>(r)].push_back({&part, from, to - from, element + from});
+      const std::size_t from = permitted_cut(job, part, (begin - first) * block),
+                        to = permitted_cut(job, part, std::min(part.count, (end - first) * block));
+      if (from < to)
+        owned[static_cast<std::size_t>(r)].push_back({&part, from, to - from, element + from});
     }
     first += blocks;
     element += part.count;
@@ -90,14 +106,14 @@ Pieces whole_parts(const SliceJob& job) {
 std::size_t bodies_of(const Compressor& compressor, std::span<const Piece> pieces) {
   std::size_t bytes = 0;
   for (const auto& piece : pieces)
-    bytes += compressor.max_payload_bytes(piece.count) - sizeof(PayloadHeader);
+    bytes += compressor.payload_room(piece.count, piece.columns()) - sizeof(PayloadHeader);
   return bytes;
 }
 
 std::size_t room_for(const Compressor& compressor, std::span<const Piece> pieces) {
   std::size_t bytes = 0;
   for (const auto& piece : pieces)
-    bytes += payload_stride(compressor.max_payload_bytes(piece.count));
+    bytes += payload_stride(compressor.payload_room(piece.count, piece.columns()));
   return bytes;
 }
 

@@ -13,18 +13,21 @@
 
 namespace tersum::runtime {
 
-/// A run of whole blocks of one part (the part's last block may be short).
+/// A run of whole blocks or tiles of one part (the part's last block may be short).
 struct Piece {
   const SlicePart* part;
   std::size_t begin;  ///< element inside the part
   std::size_t count;
   std::size_t at;  ///< element inside the slice
+
+  std::uint32_t columns() const noexcept { return part->context.columns; }
 };
 
 using Pieces = std::vector<Piece>;
 
 /// Which pieces each rank owns: the slice's blocks, in order, shared out evenly. Equal on all
-/// ranks. The owner of a relayed slice gets none.
+/// ranks. The owner of a relayed slice gets none. A matrix is cut between its tiles, so its shares
+/// are even only on average over the slices.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks);
 /// The same in blocks of `block` elements; 0: parts are not cut.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block);

@@ -93,11 +93,10 @@ std::string MetricsFile::text() const {
   for (const auto& [rank, reason] : now.late) {
     late["," + label("peer", std::to_string(rank))] = now.call ? now.call->seconds : 0;
   }
-  for (const auto& [gradient, quality] : counters.qualities()) {
-    const std::string name = "," + label("gradient", gradient);
-    if (quality.error) errors[name] = *quality.error;
-    if (quality.residual_norm) residuals[name] = *quality.residual_norm;
-  }
+  for (const auto& [name, ratio] : counters.quality.noise())
+    errors["," + label("gradient", name)] = ratio;
+  for (const auto& [name, norm] : counters.quality.residual_norms())
+    residuals["," + label("gradient", name)] = norm;
   add("tersum_ranks", "Ranks that have not left the job.",
       one(engine_.options().hosts.size() - now.left.size()));
   add("tersum_failed", "1 if the job has lost a rank.", one(!now.failure.is_ok()));
@@ -115,7 +114,8 @@ std::string MetricsFile::text() const {
   add("tersum_call_age_seconds", "Age of the oldest call in flight.",
       one(now.call ? now.call->seconds : 0));
   add("tersum_late_seconds", "That age, for each peer that has held up a call.", late);
-  add("tersum_compression_error_ratio", "Relative error of the compressor on a sample.", errors);
+  add("tersum_compression_error_ratio",
+      "The compressor's noise over the gradient, element by element, on a sample.", errors);
   add("tersum_residual_norm", "Euclidean norm of the error feedback's residual.", residuals);
   return all;
 }

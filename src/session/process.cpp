@@ -196,6 +196,12 @@ void finish_leaving(runtime::Engine& engine, const std::function<void()>& destro
   destroy();
 }
 
+std::vector<std::shared_ptr<Session>> sessions() {
+  State& all = state();
+  const std::lock_guard lock(all.mutex);
+  return living(all);
+}
+
 bool exits() noexcept {
   return state().exits.load(std::memory_order_acquire);
 }

@@ -14,7 +14,7 @@ namespace {
 
 namespace lean = compressors::lean;
 
-constexpr std::array kLeanSpecs{"lean:bits=4", "lean:bits=3", "lean:bits=2", "lean:bits=1"};
+constexpr std::array kLeanSpecs{"lean:bits=8", "lean:bits=4", "lean:bits=3", "lean:bits=2", "lean:bits=1"};
 
 float lean_step(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
   const auto stored = std::to_integer<std::uint32_t>(payload[16 + layout.steps_at() + 2 * block]) |
@@ -120,7 +120,7 @@ TEST(Lean, EachElementIsRightOnAverageWithTheStatedVariance) {
   Floats x = gaussian(150, 2);
   x[5] = 100;
   x[70] = 0;
-  for (const int bits : {3, 4}) {
+  for (const int bits : {3, 4, 8}) {
     const auto compressor = make_compressor("lean:bits=" + std::to_string(bits));
     std::vector<double> errors(x.size()), squares(x.size()), stated(x.size());
     for (std::uint64_t step = 0; step < kTrials; ++step) {

@@ -111,7 +111,7 @@ TEST_P(PayloadTwin, HasThePayloadsStatesAndValuesOfTheCpu) {
         payload.resize(compressors::pack_payload(*cpu, payload, count));
         ASSERT_EQ(payload, expected) << "step " << step;
 
-        compressors::unpack_payload(*cpu, expected, count, plain);
+        compressors::unpack_payload(*cpu, expected, count, 0, plain);
         Floats values(count, -77.0f), sums(count, 0.25f), expected_sums = sums;
         ASSERT_TRUE(decode_to(values, twins::Target::kSet, plain, context));
         ASSERT_EQ(bits_of_sums(values), bits_of_sums(decode(*cpu, expected, count, context)));

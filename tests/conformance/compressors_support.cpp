@@ -27,6 +27,7 @@ const char* const kVariants[] = {
     "qint:bits=2,block=64,rounding=stochastic",
     "qint:bits=4,rounding=stochastic",
     "qint:bits=8,block=1504,rounding=stochastic",
+    "lean:bits=8",
     "lean:bits=3",
     "lean:bits=2",
     "lean:bits=1",

@@ -32,7 +32,7 @@ inline Bytes encode(const Compressor& compressor, std::span<const float> input,
     own = compressor.make_state(context.offset + input.size());
     state = own.get();
   }
-  Bytes payload(compressor.max_payload_bytes(input.size()));
+  Bytes payload(compressor.payload_room(input.size(), context.columns));
   payload.resize(compressor.compress(input, context, state, payload));
   return payload;
 }

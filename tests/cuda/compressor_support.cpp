@@ -65,7 +65,7 @@ template <class Call>
 Floats Bench::decode(std::span<const std::byte> payload, const Floats& before, const Call& call) {
   Bytes plain(cpu_->max_payload_bytes(before.size()));
   if (!cpu_->traits().fixed_size) {
-    compressors::unpack_payload(*cpu_, payload, before.size(), plain);
+    compressors::unpack_payload(*cpu_, payload, before.size(), 0, plain);
     payload = plain;
   }
   float* device = floats_.as<float>() + misalign_;

@@ -275,7 +275,7 @@ inline std::vector<std::string> registered_specs() {
       if (thrown_by([&] { make_compressor(spec); }).is_ok()) specs.push_back(spec);
     }
   specs.insert(specs.end(), {"qint+ef21", "topk:ratio=0.1+ef21", "sign+ef+warmup=4",
-                             "lean:bits=2", "lean:bits=1"});
+                             "lean:bits=2", "lean:bits=1", "lean:bits=8"});
   return specs;
 }
 

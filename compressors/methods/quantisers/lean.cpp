@@ -1,7 +1,13 @@
-// lean: rotated blocks of 64, in 1 to 4 bits. It is unbiased, so it needs no error feedback.
+// lean: rotated blocks of 64, in 1 to 4 bits or 8. It is unbiased, so it needs no error feedback.
 // Zeros decode to zeros, a block with an infinity or a NaN to NaN, and all else to finite numbers.
 //
-// Operator   With 3 or 4 bits the rotated block gets a subtractive dither.
+// Columns    A rotation spreads the noise of a large element over its whole block, and Adam then
+//            holds the small ones back. So each column of a matrix is first divided by a power of
+//            two that follows the sum of its finite magnitudes in a tile of 64 rows, and multiplied
+//            by it after decoding. That sum is made in fp32, row after row. No draw enters it, so
+//            it adds no bias.
+//
+// Operator   With 3 bits or more the rotated block gets a subtractive dither.
 //            y = H (r x / 64) for a block x, padded with zeros: r are random signs, H is the
 //            Walsh-Hadamard matrix of 1 and -1, by butterflies of distance 1, 2, ... 32 in fp32.
 //            Codes have w = bits, or bits - 1 if the block has zeros. With c = 2^(w-1) - 2, a dither d
@@ -24,60 +30,144 @@
 // Bias       none that 20,000 draws show; the squared error is 0.13 (2 bits) or 0.57 of the block's
 //            squared norm. compressors/wire/lean_narrow.hpp says what zeros cost.
 //
-// Wire       byte 0                PayloadHeader (16 bytes), flags = bits; version 2 below 3 bits
-//            byte 16               B = ceil(count / 64) blocks of 8 `bits` bytes
-//            byte 16 + 8 bits B    B steps s, bf16; the sign bit says that the block has zeros
-//            the last 8 bytes      the seed. compressors/wire/lean_format.hpp has the details
-// Size       24 + (8 bits + 2) B; fixed
+// Wire       PayloadHeader (16 bytes); flags = bits, plus 0x40 with columns; version 2 below 3 bits
+//            B = ceil(count / 64) blocks of 8 `bits` bytes
+//            with C columns, for each of T tiles: ceil(C / 8) words with 4 bits of each exponent
+//            B steps s, bf16; the sign bit says that the block has zeros
+//            the seed, 8 bytes
+//            with columns, for each tile: ceil(C / 32) bytes with the bases of those exponents
+//            compressors/wire/lean_format.hpp and lean_columns.hpp have the details
+// Size       24 + (8 bits + 2) B + (4 ceil(C / 8) + ceil(C / 32)) T; fixed
 // Exchange   recompress. The noise of the sum's encoding does not average out over the ranks, so
 //            two ranks swap their payloads instead. With more ranks and fewer than 3 bits, the
 //            sum gets one bit more.
 #include "compressors/kernels/lean.hpp"
 
-#include "compressors/dense_method.hpp"
+#include <algorithm>
+#include <array>
+#include <string>
+
+#include "compressors/kernels/kernels.hpp"
+#include "compressors/kernels/lean_columns.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/run_decoder.hpp"
+#include "compressors/wire/payload.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class Lean final : public DenseMethod {
+/// Decodes a checked body in runs of whole blocks, and reads the scales of each tile once.
+class LeanRuns final : public RunDecoder {
+ public:
+  static_assert(kRun % lean::kBlock == 0);
+
+  LeanRuns(const std::byte* body, const lean::Layout& layout)
+      : body_(body), run_{layout, {}, 0, nullptr}, end_(layout.columns == 0 ? layout.count : 0) {
+    if (layout.count > 0) run_.seed = load<lean::Seed>(body + layout.seed_at());
+  }
+  void write_next(std::span<float> output) override { decode(output, false); }
+  void add_next(std::span<float> output) override { decode(output, true); }
+
+ private:
+  void decode(std::span<float> output, bool adds) {
+    const auto kernel =
+        lean::is_narrow(run_.layout.bits) ? kernels::decode_narrow_lean : kernels::decode_lean;
+    while (!output.empty()) {
+      if (run_.first == end_) {
+        factors_.read(body_, run_.layout, next_tile_, false);
+        run_.factors = factors_.data();
+        end_ = run_.layout.tiles().begin(++next_tile_);
+      }
+      const std::size_t count = std::min(output.size(), end_ - run_.first);
+      kernel(body_, run_, output.first(count), adds);
+      run_.first += count;
+      output = output.subspan(count);
+    }
+  }
+
+  const std::byte* body_;
+  kernels::LeanRun run_;
+  kernels::ColumnFactors factors_;
+  std::size_t next_tile_ = 0;
+  std::size_t end_;  // of the elements for which run_ has its factors
+};
+
+class Lean final : public Compressor, public RunwiseMethod {
  public:
   explicit Lean(int bits)
-      : DenseMethod({.name = "lean",
-                     .wire_id = wire_id::kLean,
-                     .wire_version = lean::wire_version(bits),
-                     .bias = Bias::Unbiased,
-                     .aggregation = Aggregation::Recompress,
-                     .block_count = lean::kBlock,
-                     .randomised = true,
-                     .feeds_back = bits > 1},
-                    "lean:bits=" + std::to_string(bits), static_cast<std::uint8_t>(bits)),
+      : traits_{.name = "lean",
+                .wire_id = wire_id::kLean,
+                .wire_version = lean::wire_version(bits),
+                .bias = Bias::Unbiased,
+                .aggregation = Aggregation::Recompress,
+                .block_count = lean::kBlock,
+                .randomised = true,
+                .feeds_back = bits > 1,
+                .tile_rows = lean::kTileRows},
         bits_(bits),
         reducer_(lean::is_narrow(bits) ? std::make_shared<Lean>(bits + 1) : nullptr) {}
 
+  const CompressorTraits& traits() const noexcept override { return traits_; }
+  std::string spec() const override { return "lean:bits=" + std::to_string(bits_); }
   std::shared_ptr<const Compressor> reducer() const override { return reducer_; }
+  std::size_t max_payload_bytes(std::size_t count) const override {
+    return kHeaderBytes + lean::Layout(count, bits_).body_bytes();
+  }
+  std::size_t column_bytes(std::size_t count, std::uint32_t columns) const override {
+    return lean::Layout(count, bits_, columns).scale_bytes();
+  }
+
+  std::size_t compress(std::span<const float> input, const SliceContext& context,
+                       CompressorState* /*state*/, std::span<std::byte> payload) const override {
+    const lean::Layout layout(input.size(), bits_, context.columns);
+    const auto body =
+        begin_payload(traits_, layout.flags(), layout.count, layout.body_bytes(), payload);
+    if (input.empty()) return kHeaderBytes;
+    const lean::Seed seed = lean::seed_of(context);
+    store(body.data() + layout.seed_at(), 0, seed);
+    const auto kernel = lean::is_narrow(bits_) ? kernels::encode_narrow_lean : kernels::encode_lean;
+    if (layout.columns == 0) kernel(input, {layout, seed, 0, nullptr}, body.data());
+    thread_local kernels::ColumnFactors inverses;  // It allocates only for a longer row.
+    for (std::size_t tile = 0; tile < layout.tile_count; ++tile) {
+      const std::size_t first = layout.tiles().begin(tile);
+      const auto elements = input.subspan(first, layout.tiles().begin(tile + 1) - first);
+      kernels::measure_columns(elements, layout, tile, body.data());
+      inverses.read(body.data(), layout, tile, true);
+      kernel(elements, {layout, seed, first, inverses.data()}, body.data());
+    }
+    return kHeaderBytes + body.size();
+  }
+
+  void decompress(std::span<const std::byte> payload, const SliceContext& context,
+                  std::span<float> output) const override {
+    runs_of(payload, context, output.size()).write_next(output);
+  }
+  void decompress_add(std::span<const std::byte> payload, const SliceContext& context, float scale,
+                      std::span<float> accumulator) const override {
+    LeanRuns runs = runs_of(payload, context, accumulator.size());
+    if (scale == 1) return runs.add_next(accumulator);
+    alignas(64) std::array<float, RunDecoder::kRun> decoded;
+    for (std::size_t done = 0; done < accumulator.size(); done += decoded.size()) {
+      const std::size_t count = std::min(decoded.size(), accumulator.size() - done);
+      runs.write_next(std::span(decoded).first(count));
+      kernels::add_scaled(&accumulator[done], scale, decoded.data(), count);
+    }
+  }
+  std::unique_ptr<RunDecoder> open_runs(std::span<const std::byte> payload,
+                                        const SliceContext& context,
+                                        std::size_t count) const override {
+    return std::make_unique<LeanRuns>(runs_of(payload, context, count));
+  }
 
  private:
-  std::size_t body_bytes(std::size_t count) const override {
-    return lean::Layout{count, bits_}.body_bytes();
-  }
-  void encode(std::span<const float> input, const SliceContext& context, std::byte* body,
-              std::size_t count, std::size_t first) const override {
-    if (count == 0) return;
-    const lean::Layout layout{count, bits_};
-    const lean::Seed seed = lean::seed_of(context);
-    store(body + layout.seed_at(), 0, seed);
-    const auto kernel = lean::is_narrow(bits_) ? kernels::encode_narrow_lean : kernels::encode_lean;
-    kernel(input, layout, seed, first, body);
-  }
-  void decode(const std::byte* body, std::size_t count, std::size_t first,
-              std::span<float> output) const override {
-    if (count == 0) return;
-    const lean::Layout layout{count, bits_};
-    const auto kernel = lean::is_narrow(bits_) ? kernels::decode_narrow_lean : kernels::decode_lean;
-    kernel(body, layout, load<lean::Seed>(body + layout.seed_at()), first, output);
+  LeanRuns runs_of(std::span<const std::byte> payload, const SliceContext& context,
+                   std::size_t count) const {
+    const lean::Layout layout(count, bits_, context.columns);
+    return {checked_body(traits_, layout.flags(), count, layout.body_bytes(), payload).data(),
+            layout};
   }
 
+  CompressorTraits traits_;
   int bits_;
   std::shared_ptr<const Compressor> reducer_;
 };
@@ -85,7 +175,8 @@ class Lean final : public DenseMethod {
 }  // namespace
 
 std::shared_ptr<const Compressor> make_lean(SpecParameters& parameters) {
-  return std::make_shared<Lean>(static_cast<int>(parameters.get_integer("bits", 4, 1, 4)));
+  return std::make_shared<Lean>(
+      std::stoi(parameters.get_choice("bits", "4", {"1", "2", "3", "4", "8"})));
 }
 
 }  // namespace tersum::compressors

@@ -43,6 +43,8 @@ typedef struct tersum_load {
   int has_rules;    /**< 1: some gradients may have any other compressor */
 
   uint64_t weight_bytes; /**< of the results that a tersum_delta_t remembers; 0 if there is none */
+  /** The largest tersum_row_length() of the gradients, since `lean` cuts no tile of rows. */
+  uint64_t longest_row;
 } tersum_load_t;
 
 /** What a load takes. Where the ranks differ, each size is that of the rank with the most. */
@@ -58,6 +60,10 @@ typedef struct tersum_sizes {
   uint64_t delta_bytes; /**< delta's buffers on a GPU */
   uint64_t share_bytes; /**< a rank's share of the weights, wherever it lies */
 } tersum_sizes_t;
+
+/** Sets *length to the elements of a row of a tensor with shape[dimensions], as `lean` takes it. That
+ * is 0 if it has too few rows for scales of its columns. */
+TERSUM_API int tersum_row_length(const size_t* shape, size_t dimensions, uint64_t* length);
 
 /** Works the sizes out for any number of ranks. It needs no GPU and no connection, and allocates
  * none of these buffers. */

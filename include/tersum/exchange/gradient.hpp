@@ -12,6 +12,18 @@
 
 namespace tersum {
 
+/// A run of elements of one parameter in a flat gradient, such as a shard of it.
+struct GradientSegment {
+  /// The parameter's name, for the metric of quality. Several segments may have the same.
+  std::string name;
+  /// Number of elements.
+  std::size_t count = 0;
+  /// The sizes of the tensor from which they are, in the order of its memory. Empty: a vector.
+  std::vector<std::size_t> shape = {};
+  /// The element of that tensor with which they begin.
+  std::size_t first = 0;
+};
+
 /// One gradient of the model.
 struct Gradient {
   /// Unique name: "conv1.weight".
@@ -31,12 +43,15 @@ struct Gradient {
   /// gradient for each rank is a reduce-scatter. Floats of up to 32 bits. If the exchange's
   /// compressor is none, the sum of a host's ranks goes to other hosts in the gradient's own dtype.
   std::optional<int> owner = {};
-  /// The tensor's sizes, {rows, columns} of a matrix, for compressors that look at them, as powersgd
-  /// does. Empty: a vector of `count` elements.
+  /// The tensor's sizes, {rows, columns} of a matrix, for compressors that look at them, as lean and
+  /// powersgd do. Empty: a vector of `count` elements.
   std::vector<std::size_t> shape = {};
   /// A compressor with momentum m returns the velocity v' = m v + g. With this the result is
   /// v' - m v, from which SGD with the same momentum computes v' again. It takes two copies of v.
   bool undoes_momentum = false;
+  /// What a flat gradient consists of, one after the other, so that `lean` finds the rows of each
+  /// matrix in it. Their counts add up to `count`. Empty: it is one tensor of `shape`.
+  std::vector<GradientSegment> segments = {};
 };
 
 /// A view of elements that knows their type and number. Any span, vector or array of a type of

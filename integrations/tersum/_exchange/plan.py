@@ -7,11 +7,21 @@ import math
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from .. import _library
 from .._arrays import Array, view
 from .._library import DTYPES, Gradient, call
 
 # The bytes of an element, by its code.
 WIDTHS = {code: int("".join(filter(str.isdigit, n)) or 8) // 8 for n, code in DTYPES.items()}
+
+
+class Segment(NamedTuple):
+    """Describes a run of one parameter's elements in a gradient, so that `lean` finds its rows."""
+
+    name: str  # of the parameter
+    size: int
+    shape: tuple[int, ...]  # of the tensor from which they are, in the order of its memory
+    first: int = 0  # the element of that tensor with which they begin
 
 
 class Planned(NamedTuple):
@@ -25,6 +35,7 @@ class Planned(NamedTuple):
     owner: int = -1  # the only rank that gets the result; with -1 all ranks get it
     compressor: str = ""  # overrides all options and settings
     undoes_momentum: bool = False  # The result is a gradient, even if its compressor has momentum.
+    segments: tuple[Segment, ...] = ()  # Without any, it is one tensor of `shape`.
 
 
 class Options(NamedTuple):
@@ -46,12 +57,20 @@ class Options(NamedTuple):
     fetchable: bool = False  # Rank 0 can get all ranks' state by fetch().
 
 
+def sizes_in(shape: Sequence[int]) -> tuple[Any, int]:
+    """Returns a shape as an array of the C interface, and its length."""
+    return (ctypes.c_size_t * len(shape))(*shape), len(shape)
+
+
 def described(one: Planned) -> Gradient:
     """Converts a gradient's description to the struct of the C interface."""
     kind = math.prod(one.shape), one.dtype, one.position, one.compressor.encode() or None
-    shape = (ctypes.c_size_t * len(one.shape))(*one.shape)
     place = one.on_device, one.owner + 1
-    return Gradient(one.name.encode(), *kind, *place, shape, len(shape), one.undoes_momentum)
+    rows = [(its.name.encode(), its.size, *sizes_in(its.shape), its.first) for its in one.segments]
+    segments = (_library.Segment * len(rows))(*rows), len(rows)
+    return Gradient(
+        one.name.encode(), *kind, *place, *sizes_in(one.shape), one.undoes_momentum, *segments
+    )
 
 
 def read_velocities(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import functools
+from collections.abc import Iterable, Sequence
 from ctypes import POINTER, c_char_p, c_int, c_size_t, c_uint64
 from typing import Any, NamedTuple
 
 from .._library import call
+from .plan import sizes_in
 
 
 class Load(NamedTuple):
@@ -23,6 +25,7 @@ class Load(NamedTuple):
     has_owners: bool = False
     has_rules: bool = False
     weight_bytes: int = 0
+    longest_row: int = 0
 
 
 class Sizes(NamedTuple):
@@ -68,6 +71,7 @@ class _Load(ctypes.Structure):
         ("has_owners", c_int),
         ("has_rules", c_int),
         ("weight_bytes", c_uint64),
+        ("longest_row", c_uint64),
     )
 
 
@@ -84,6 +88,15 @@ def host_id(rank: int) -> str:
     text = c_char_p()
     call("host_id", rank, ctypes.byref(text))
     return (text.value or b"").decode(errors="backslashreplace")
+
+
+def longest_row(shapes: Iterable[Sequence[int]]) -> int:
+    """Returns the most elements in a row whose columns `lean` would scale, in any of `shapes`."""
+    length, lengths = c_uint64(), [0]
+    for shape in set(map(tuple, shapes)):
+        call("row_length", *sizes_in(shape), ctypes.byref(length))
+        lengths.append(length.value)
+    return max(lengths)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -195,7 +195,8 @@ Task<> DeviceCodec::pack(std::span<const Piece> pieces, std::span<std::byte>& me
   auto packing = op_.compute(message.size(), [&] {
     std::size_t from = 0, to = 0;
     for (const Piece& piece : pieces) {
-      const auto payload = message.subspan(from, job_.compressor->max_payload_bytes(piece.count));
+      const auto payload =
+          message.subspan(from, job_.compressor->payload_room(piece.count, piece.columns()));
       const std::size_t bytes = compressors::pack_payload(*job_.compressor, payload, piece.count);
       std::memmove(message.data() + to, payload.data(), bytes);
       from += payload_stride(payload.size());
@@ -213,8 +214,8 @@ Task<> DeviceCodec::unpack(std::span<const Piece> pieces, const PayloadMessage& 
     for (const Piece& piece : pieces) {
       const auto payload = payload_at(message.bytes, from, message.sender);
       const std::span plain(unpacked(message) + to,
-                            job_.compressor->max_payload_bytes(piece.count));
-      compressors::unpack_payload(*job_.compressor, payload, piece.count, plain);
+                            job_.compressor->payload_room(piece.count, piece.columns()));
+      compressors::unpack_payload(*job_.compressor, payload, piece.count, piece.columns(), plain);
       from += payload_stride(payload.size());
       to += payload_stride(plain.size());
     }

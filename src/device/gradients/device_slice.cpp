@@ -174,7 +174,7 @@ void DeviceSlice::encode(const Compressor& compressor, std::span<const Piece> pi
                      device_state_of(state), out,
                      coder_workspace(coder.workspace_bytes(piece.count)));
     }
-    out += payload_stride(coder.payload_bytes(piece.count));
+    out += payload_stride(coder.payload_room(piece.count, piece.columns()));
   }
 }
 
@@ -183,7 +183,7 @@ void DeviceSlice::decode(const Compressor& compressor, std::span<const Piece> pi
   const gpu::DeviceCompressor& coder = device_.coder(compressor);
   std::size_t at = 0;
   for (const Piece& piece : pieces) {
-    const auto payload = payloads.subspan(at, coder.payload_bytes(piece.count));
+    const auto payload = payloads.subspan(at, coder.payload_room(piece.count, piece.columns()));
     const SliceContext context = context_of(piece, encoder);
     const auto space = coder_workspace(coder.workspace_bytes(piece.count));
     coder.decompress(stream_, payload, context, values_of(piece), piece.count, space, *status_,
@@ -202,9 +202,10 @@ void DeviceSlice::decode_results(const Compressor& compressor, std::span<const P
   gpu::DeviceCompressor::Sum sum{payloads, senders, room_for(compressor, pieces)};
   if (averages && job_.op == ReduceOp::Average) sum.divisor = static_cast<float>(op_.size());
   for (const Piece& piece : pieces) {
+    sum.columns = piece.columns();
     coder.decompress_to(stream_, sum, piece.part->result + piece.begin * element(), job_.dtype,
                         piece.count, *status_);
-    sum.first += payload_stride(coder.payload_bytes(piece.count));
+    sum.first += payload_stride(coder.payload_room(piece.count, piece.columns()));
   }
   has_results_ = true;
 }

@@ -135,11 +135,11 @@ std::byte* ExchangeDevice::allocate_pinned(std::size_t bytes) {
 }
 
 void ExchangeDevice::copy_to_pinned(std::byte* to, const void* from, std::size_t bytes,
-                                    Stream stream) {
+                                    std::size_t rows, std::size_t stride, Stream stream) {
   const gpu::DeviceGuard guard(device_);
-  gpu::check(
-      cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, gpu::StreamView(stream).get()),
-      "cudaMemcpyAsync");
+  const gpu::StreamView theirs(stream);
+  if (theirs.is_capturing()) return;  // when_reached() refuses it
+  gpu::copy_rows_by_kernel(theirs, to, from, bytes, rows, stride);
 }
 
 void ExchangeDevice::check_memory(const void* data, const std::string& name) const {

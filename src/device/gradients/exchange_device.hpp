@@ -28,7 +28,8 @@ class ExchangeDevice final : public DeviceGradients {
                                               std::span<const std::size_t> shape) override;
   std::byte* allocate(std::size_t bytes) override;
   std::byte* allocate_pinned(std::size_t bytes) override;
-  void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes, Stream stream) override;
+  void copy_to_pinned(std::byte* to, const void* from, std::size_t bytes, std::size_t rows,
+                      std::size_t stride, Stream stream) override;
   void check_memory(const void* data, const std::string& name) const override;
   void when_reached(Stream stream, std::function<void(const Status&)> function) override;
   bool connect(const HostLayout& hosts, const Needs& needs) override;

@@ -63,7 +63,7 @@ std::size_t PeerExchange::workspace_bytes(const SliceJob& job) {
   const gpu::CompressedMethod& method = method_of(job);
   std::size_t most = 0;
   for (const SlicePart& part : job.parts)
-    most = std::max(most, method.workspace_bytes(part.count, group_->size()));
+    most = std::max(most, method.workspace_bytes(part.count, group_->size(), part.context.columns));
   return most;
 }
 
@@ -116,7 +116,8 @@ void PeerExchange::reduce_compressed(DeviceSlice& slice) {
     run.context = context_of(piece, static_cast<std::uint32_t>(group_->world()));
     if (method.coder().state_arrays() > 0) run.state = device_state_of(piece.part->state);
     if (method.feeds_back_sums()) run.reducer_state = device_state_of(piece.part->reducer_state);
-    run.workspace = slice.workspace(method.workspace_bytes(piece.count, group_->size()));
+    run.workspace =
+        slice.workspace(method.workspace_bytes(piece.count, group_->size(), piece.columns()));
     run.decoded = &slice.status();
     peers_.compressed().all_reduce(method, run, job.op, slice.stream());
   }

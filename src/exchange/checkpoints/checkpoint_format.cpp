@@ -126,6 +126,12 @@ Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
   return sealed(header, std::move(bytes));
 }
 
+/// The CPU compressed the others then, rank by rank. Format 4 is older than `lean`, so with '+ef'
+/// that stands for a preset which meant `qint`.
+bool was_compressed_by_gpus(const Compressor& method) {
+  return !may_move_to_host(method) || (method.traits().name == "lean" && method.spec().ends_with("+ef"));
+}
+
 /// Format 4 says neither how many hosts kept residuals, nor of which gradients. The same hosts know.
 Bytes from_format_4(View saved, const ExchangePlan& plan) {
   Header header = header_from(saved, sizeof(Header));
@@ -144,7 +150,7 @@ Bytes from_format_4(View saved, const ExchangePlan& plan) {
           "Load it with the same ranks on each host, then save it again",
           Reason::SharedResiduals);
     if (may_be_shared && found != nullptr && plan.is_summed_by_gpus(*found) &&
-        !may_move_to_host(*found->method)) {  // The CPU compressed those then, rank by rank.
+        was_compressed_by_gpus(*found->method)) {
       header.hosts = static_cast<std::uint64_t>(plan.hosts.hosts());
       append_kind(bytes, Kind::HostResidual);
     } else {

@@ -29,8 +29,15 @@ double elements_in(const DeviceLoad& load, double bytes) {
          std::min(1.0, bytes / static_cast<double>(load.bytes));
 }
 
-double bound_for_any_compressor(const DeviceLoad& load) {
-  const auto slice = static_cast<double>(load.sizes.slice_bytes);
+/// Returns the bytes by which a slice or a share may be larger, because no tile of rows is cut.
+double tile_bytes(const DeviceLoad& load, const Compressor& compressor) {
+  const std::size_t rows = load.has_rules ? compressors::lean::kTileRows : compressor.traits().tile_rows;
+  const double element = static_cast<double>(load.bytes) / static_cast<double>(load.elements);
+  return 1.5 * static_cast<double>(rows) * static_cast<double>(load.longest_row) * element;
+}
+
+double bound_for_any_compressor(const DeviceLoad& load, const Compressor& compressor) {
+  const double slice = static_cast<double>(load.sizes.slice_bytes) + tile_bytes(load, compressor);
   const double further_hosts = std::max(0.0, static_cast<double>(load.hosts) - kFewHosts);
   return kAnyElement * elements_in(load, static_cast<double>(load.sizes.credit_bytes) + slice) +
          kAnyPayload * further_hosts * elements_in(load, slice) + (kSliceStreams + 2) * kGpuPage;
@@ -44,8 +51,9 @@ double scratch_between_hosts(const DeviceLoad& load, const Compressor& compresso
     return load.has_owners ? values + element * count + compressors::kHeaderBytes : 0;
   }
   const auto hosts = static_cast<double>(load.hosts);
-  const auto payload =
-      static_cast<double>(compressor.max_payload_bytes(static_cast<std::size_t>(count)));
+  const auto elements = static_cast<std::size_t>(count);
+  const auto row = static_cast<std::uint32_t>(std::min<std::uint64_t>(load.longest_row, elements));
+  const auto payload = static_cast<double>(compressor.payload_room(elements, row));
   const bool swaps =
       compressors::lean::swaps_payloads(compressor.traits(), static_cast<int>(load.hosts));
   if (!load.has_owners && !swaps) return values + 2 * payload / hosts;
@@ -56,7 +64,8 @@ double scratch_between_hosts(const DeviceLoad& load, const Compressor& compresso
 double bytes_between_hosts(const DeviceLoad& load, const Compressor& compressor) {
   const auto slice = static_cast<double>(load.sizes.slice_bytes);
   const auto holders = static_cast<double>(load.fewest_on_host);
-  const double share = load.has_owners ? slice : slice / holders;  // of a slice, for one holder
+  const double share =  // of a slice, for one holder
+      (load.has_owners ? slice : slice / holders) + tile_bytes(load, compressor);
   const double own = static_cast<double>(load.bytes) / holders;
   const double shard = static_cast<double>(load.bytes) / static_cast<double>(load.ranks);
   const double largest = load.has_owners ? shard : own;
@@ -81,7 +90,7 @@ SliceSizes device_slice_sizes(SliceSizes given, bool is_one_host) noexcept {
 std::uint64_t device_buffer_bytes(const DeviceLoad& load, const Compressor& compressor) {
   if (load.bytes == 0 || load.elements == 0) return 0;
   const auto outbox = static_cast<double>(outbox_bytes(load.sizes.credit_bytes));
-  double bytes = bound_for_any_compressor(load);
+  double bytes = bound_for_any_compressor(load, compressor);
   if (load.hosts == 1) {  // There only all-reduces go from GPU to GPU.
     if (!load.has_owners) bytes += std::max(outbox, kPeerQueues * static_cast<double>(load.ranks));
     return static_cast<std::uint64_t>(bytes);

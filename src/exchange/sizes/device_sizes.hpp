@@ -38,6 +38,7 @@ struct DeviceLoad {
   std::size_t ranks = 1, hosts = 1;
   std::size_t fewest_on_host = 1, most_on_host = 1;  ///< ranks
   std::uint64_t elements = 0, bytes = 0;
+  std::uint64_t longest_row = 0;  ///< elements
   bool has_owners = false;  ///< Each rank gets only its shard of the sums.
   bool has_rules = false;   ///< Some gradients may have any other compressor.
   SliceSizes sizes;         ///< Neither is 0.

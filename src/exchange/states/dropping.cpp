@@ -59,8 +59,7 @@ bool defines_update(const PlannedGradient& gradient) {
 
 std::shared_ptr<const Compressor> method_without_state(const PlannedGradient& gradient) {
   if (!keeps_values(gradient) || defines_update(gradient)) return gradient.method;
-  return make_compressor(is_finer_than_bytes(*gradient.method) ? "none"
-                                                               : "qint:bits=8,rounding=stochastic");
+  return make_compressor(is_finer_than_bytes(*gradient.method) ? "none" : "lean:bits=8");
 }
 
 Owed collect_owed(ExchangeState& exchange) {

@@ -125,6 +125,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
     job->share_unit = device_->share_unit(first.method);
   for (const auto& [gradient, offset, count] : planned.segments) {
     const Place& place = places_[gradient];
+    const PlannedGradient& own = plan_->gradients[gradient];
     job->parts.push_back(
         {gradient,
          offset,
@@ -133,8 +134,9 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
          place.result == nullptr ? nullptr : place.result + offset * element_bytes(first.dtype),
          place.state,
          place.reducer_state,
-         {plan_->seed, step, plan_->gradients[gradient].name_hash, offset, rank_},
-         plan_->gradients[gradient].shape});
+         {plan_->seed, step, own.name_hash, offset, rank_,
+          begins ? 0 : columns_at(own.matrices, offset)},
+         own.shape});
   }
   if (job->count() == 0) return job;
   const bool shares_state = first.has_state && !first.owner && !begins &&

@@ -91,7 +91,8 @@ WaitingGradient WaitingPayloads::state(std::size_t gradient) const {
   const PlannedGradient& planned = plan_.gradients[gradient];
   const auto hosts = static_cast<std::size_t>(plan_.hosts.hosts());  // An owner has one of each.
   return {.bucket = bucket_of(gradient),
-          .bytes = hosts * planned.method->max_payload_bytes(planned.count),
+          .bytes = hosts * (planned.method->max_payload_bytes(planned.count) +
+                            bytes_for_scales(planned.matrices, *planned.method)),
           .lacks_memory = gradients_[gradient].lacks_memory,
           .has_arrived = has_arrived(gradient)};
 }

@@ -74,19 +74,20 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
   }
 
   /// Compares both directions, with arrays that begin `shift` bytes after an aligned address.
-  void compare(const Floats& values, std::size_t shift, std::uint64_t offset = 640) const {
+  void compare(const Floats& values, std::size_t shift, std::uint64_t offset = 640,
+               std::uint32_t columns = 0) const {
     const Stream stream;
     const std::size_t count = values.size();
-    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = offset, .rank = 4};
+    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = offset, .rank = 4, .columns = columns};
     const Bytes input = narrowed(values);
     const Bytes expected = tersum::test::encode(*cpu_, widened(input), context);
     const DeviceBuffer from = uploaded(input, shift), payload(expected.size());
     coder_->compress(stream, from.data() + shift, dtype(), count, context, payload.data());
     stream.synchronize();
     ASSERT_TRUE(downloaded(payload) == expected);
-    Floats arrived = tersum::test::decode(*cpu_, expected, count);
+    Floats arrived = tersum::test::decode(*cpu_, expected, count, context);
     arrived.resize(count + 9, 7);  // these stay
-    const Bytes found = decoded(expected, {}, narrowed(Floats(count + 9, 7)), count, shift);
+    const Bytes found = decoded(expected, {.columns = columns}, narrowed(Floats(count + 9, 7)), count, shift);
     ASSERT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(arrived))));
   }
 
@@ -100,6 +101,15 @@ TEST_P(DeviceLean, ReadsAndWritesTheTypeWithTheBitsOfTheCpu) {
       SCOPED_TRACE(kind + ", " + std::to_string(count));
       compare(make_input(kind, count, 1), 0);
       compare(make_input(kind, count, 2), element_bytes(dtype()));
+    }
+  }
+}
+
+TEST_P(DeviceLean, ScalesColumnsWithTheBitsOfTheCpu) {
+  for (const std::string& kind : input_kinds()) {
+    for (const auto& [count, columns] : {std::pair(6500U, 64U), {9000U, 128U}, {4000U, 37U}}) {
+      SCOPED_TRACE(kind + ", " + std::to_string(columns));
+      compare(make_input(kind, count, 1), columns == 128 ? element_bytes(dtype()) : 0, 0, columns);
     }
   }
 }
@@ -174,7 +184,7 @@ TEST_P(DeviceLean, RefusesWhatItCannotDo) {
 }
 
 INSTANTIATE_TEST_SUITE_P(All, DeviceLean,
-                         testing::Combine(testing::Values(1, 2, 3, 4),
+                         testing::Combine(testing::Values(1, 2, 3, 4, 8),
                                           testing::Values(DType::Float32, DType::Float16,
                                                           DType::BFloat16)));
 

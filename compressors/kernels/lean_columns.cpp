@@ -1,0 +1,127 @@
+#include "compressors/kernels/lean_columns.hpp"
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <cstdint>
+
+#include "compressors/wire/payload.hpp"
+
+#undef HWY_TARGET_INCLUDE
+#define HWY_TARGET_INCLUDE "compressors/kernels/lean_columns.cpp"
+#include <hwy/foreach_target.h>  // IWYU pragma: keep
+// These must come second.
+#include <hwy/highway.h>
+
+#include "compressors/kernels/simd-inl.hpp"
+
+HWY_BEFORE_NAMESPACE();
+namespace tersum::compressors::HWY_NAMESPACE {
+namespace {
+
+using lean::kBaseColumns;
+using lean::kWordColumns;
+
+/// Columns whose sums are made together. Those stay in the nearest cache.
+constexpr std::uint32_t kStrip = 2048;
+/// Rows that are read side by side, so that a sum is loaded and stored less often.
+constexpr std::size_t kRowsAtOnce = 4;
+
+/// Adds the finite magnitudes of kRows rows to `sums`, one row after the other.
+template <std::size_t kRows>
+HWY_INLINE void add_rows(const float* first, std::size_t stride, float* sums, std::size_t count) {
+  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
+    auto sum = hn::LoadU(d, sums + i);
+#pragma GCC unroll 4
+    for (std::size_t row = 0; row < kRows; ++row)
+      sum = hn::Add(sum, finite_or_zero(d, hn::Abs(hn::LoadU(d, first + row * stride + i))));
+    hn::StoreU(sum, d, sums + i);
+  });
+}
+
+/// Writes the words of `count` columns that share a base, and returns that base. `sums` has zeros
+/// behind them.
+HWY_INLINE std::byte write_words(const float* sums, std::uint32_t count, std::byte* words) {
+  std::array<std::uint32_t, kBaseColumns> exponents;
+  std::uint32_t largest = 0;
+  for (std::uint32_t c = 0; c < kBaseColumns; ++c) {
+    exponents[c] = lean::exponent_for(std::bit_cast<std::uint32_t>(sums[c]));
+    largest = std::max(largest, exponents[c]);
+  }
+  const std::uint32_t base = lean::base_for(largest);
+  for (std::uint32_t first = 0; first < count; first += kWordColumns) {
+    std::uint32_t word = 0;
+    for (std::uint32_t c = 0; c < kWordColumns; ++c)
+      word |= lean::part_of_word(exponents[first + c], base, c);
+    store(words, first / kWordColumns, word);
+  }
+  return static_cast<std::byte>(base);
+}
+
+}  // namespace
+
+void measure_columns(std::span<const float> input, const lean::Layout& layout, std::size_t tile,
+                     std::byte* body) {
+  const std::uint32_t columns = layout.columns;
+  std::byte* const words = body + layout.scale_words_at(tile);
+  std::byte* const bases = body + layout.scale_bases_at(tile);
+  const std::size_t rows = input.size() / columns, in_last_row = input.size() % columns;
+  alignas(64) std::array<float, kStrip> sums;
+  for (std::uint32_t strip = 0; strip < columns; strip += kStrip) {
+    const std::uint32_t width = std::min(kStrip, columns - strip);
+    std::fill_n(sums.begin(), (width + kBaseColumns - 1) / kBaseColumns * kBaseColumns, 0.0F);
+    std::size_t row = 0;
+    for (; row + kRowsAtOnce <= rows; row += kRowsAtOnce)
+      add_rows<kRowsAtOnce>(&input[row * columns + strip], columns, sums.data(), width);
+    for (; row < rows; ++row) add_rows<1>(&input[row * columns + strip], 0, sums.data(), width);
+    if (in_last_row > strip)
+      add_rows<1>(&input[row * columns + strip], 0, sums.data(),
+                  std::min<std::size_t>(width, in_last_row - strip));
+    for (std::uint32_t c = 0; c < width; c += kBaseColumns)
+      bases[(strip + c) / kBaseColumns] =
+          write_words(&sums[c], std::min(kBaseColumns, width - c),
+                      words + (strip + c) / kWordColumns * sizeof(std::uint32_t));
+  }
+}
+
+void read_factors(const std::byte* words, const std::byte* bases, std::uint32_t columns,
+                  bool inverts, float* __restrict factors) {
+  for (std::uint32_t first = 0; first < columns; first += kWordColumns) {
+    const auto word = load<std::uint32_t>(words, first / kWordColumns);
+    const auto base = std::to_integer<std::uint32_t>(bases[first / kBaseColumns]);
+#pragma GCC unroll 1
+    for (std::uint32_t c = 0; c < kWordColumns; ++c) {
+      const std::uint32_t exponent = lean::exponent_in(word, base, c);
+      factors[first + c] =
+          std::bit_cast<float>((inverts ? lean::kExponentsOfOne - exponent : exponent) << 23);
+    }
+  }
+}
+
+}  // namespace tersum::compressors::HWY_NAMESPACE
+HWY_AFTER_NAMESPACE();
+
+#if HWY_ONCE
+namespace tersum::compressors::kernels {
+namespace {
+HWY_EXPORT(measure_columns);
+HWY_EXPORT(read_factors);
+}  // namespace
+
+void measure_columns(std::span<const float> input, const lean::Layout& layout, std::size_t tile,
+                     std::byte* body) {
+  HWY_DYNAMIC_DISPATCH(measure_columns)(input, layout, tile, body);
+}
+
+void ColumnFactors::read(const std::byte* body, const lean::Layout& layout, std::size_t tile,
+                         bool inverts) {
+  const std::uint32_t columns = layout.columns;
+  factors_.resize(std::max(factors_.size(), columns + lean::kBlock));
+  const std::byte* const words = body + layout.scale_words_at(tile);
+  const std::byte* const bases = body + layout.scale_bases_at(tile);
+  HWY_DYNAMIC_DISPATCH(read_factors)(words, bases, columns, inverts, factors_.data());
+  for (std::size_t i = 0; i < lean::kBlock; ++i) factors_[columns + i] = factors_[i];
+}
+
+}  // namespace tersum::compressors::kernels
+#endif

@@ -1,0 +1,138 @@
+// lean on matrices, whose columns it scales, and with 8 bits.
+#include <gtest/gtest.h>
+#include <hwy/highway.h>
+
+#include <array>
+#include <cmath>
+#include <limits>
+#include <string>
+
+#include "conformance/compressors_support.hpp"
+
+namespace tersum::test {
+namespace {
+
+constexpr std::array kAllWidths{"lean:bits=8", "lean:bits=4", "lean:bits=3", "lean:bits=2",
+                                "lean:bits=1"};
+
+/// Normal numbers, of which those in every 50th column are 300 times as large.
+Floats with_outlier_columns(std::size_t count, std::uint32_t columns) {
+  Floats x = gaussian(count, 3);
+  for (std::size_t i = 0; i < count; ++i) x[i] *= i % columns % 50 == 7 ? 3e-3F : 1e-5F;
+  return x;
+}
+
+/// Returns the largest ratio of a column's squared error to its squared norm.
+double worst_column(const Floats& x, const Floats& found, std::uint32_t columns) {
+  std::vector<double> errors(columns), squares(columns);
+  for (std::size_t i = 0; i < x.size(); ++i) {
+    errors[i % columns] += std::pow(found[i] - x[i], 2);
+    squares[i % columns] += std::pow(x[i], 2);
+  }
+  double worst = 0;
+  for (std::size_t c = 0; c < columns; ++c) worst = std::max(worst, errors[c] / squares[c]);
+  return worst;
+}
+
+TEST(LeanColumns, AnOutlierColumnGivesItsNeighboursNoMoreNoise) {
+  for (const auto& [spec, most] : {std::pair("lean:bits=8", 2e-4), {"lean:bits=4", 0.05},
+                                   {"lean:bits=2", 0.6}}) {
+    const auto compressor = make_compressor(spec);
+    for (const std::uint32_t columns : {16U, 100U, 768U, 2100U}) {
+      const Floats x = with_outlier_columns(std::size_t{150} * columns + 5, columns);
+      EXPECT_LT(worst_column(x, round_trip(*compressor, x, {.columns = columns}), columns), most)
+          << spec << ", " << columns;
+      EXPECT_GT(worst_column(x, round_trip(*compressor, x, {}), columns), 50 * most) << spec;
+    }
+  }
+}
+
+TEST(LeanColumns, EachElementIsRightOnAverage) {
+  constexpr std::uint32_t kColumns = 24;
+  constexpr std::uint64_t kTrials = 2000;
+  const Floats x = with_outlier_columns(std::size_t{48} * kColumns, kColumns);
+  for (const char* spec : kAllWidths) {
+    const auto compressor = make_compressor(spec);
+    std::vector<double> errors(x.size()), squares(x.size());
+    for (std::uint64_t step = 0; step < kTrials; ++step) {
+      const Floats found = round_trip(*compressor, x, {.step = step, .columns = kColumns});
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        errors[i] += found[i] - x[i];
+        squares[i] += std::pow(found[i] - x[i], 2);
+      }
+    }
+    for (std::size_t i = 0; i < x.size(); ++i)
+      ASSERT_LE(std::abs(errors[i]), 5 * std::sqrt(squares[i])) << spec << ", " << i;
+  }
+}
+
+TEST(LeanColumns, ZerosStayAndWhatIsNotFiniteSpoilsOnlyItsBlock) {
+  constexpr std::uint32_t kColumns = 128;
+  Floats x = with_outlier_columns(std::size_t{64} * kColumns, kColumns);
+  for (std::size_t i = 0; i < x.size(); ++i)
+    if (i % kColumns == 3 || i / kColumns == 9 || i % kColumns / 32 == 3) x[i] = 0;
+  x[20] = std::numeric_limits<float>::infinity();
+  x[21] = std::numeric_limits<float>::quiet_NaN();
+  for (const char* spec : kAllWidths) {
+    const Floats found = round_trip(*make_compressor(spec), x, {.columns = kColumns});
+    for (std::size_t i = 0; i < x.size(); ++i) {
+      ASSERT_EQ(std::isnan(found[i]), i < 64) << spec << ", " << i;
+      if (i >= 64 && x[i] == 0) {
+        ASSERT_EQ(found[i], 0) << spec << ", " << i;
+      }
+      if (i >= 64 && i % kColumns == 20) {
+        ASSERT_LT(std::abs(found[i]), 2e-4) << spec << ", " << i;
+      }
+    }
+  }
+}
+
+TEST(LeanColumns, APowerOfTwoChangesOnlyTheExponentsAndTheLargestNumbersStayFinite) {
+  constexpr std::uint32_t kColumns = 96;
+  const Floats x = with_outlier_columns(std::size_t{64} * kColumns, kColumns);
+  for (const char* spec : kAllWidths) {
+    const auto compressor = make_compressor(spec);
+    Floats scaled = x, expected = round_trip(*compressor, x, {.columns = kColumns});
+    for (Floats* values : {&scaled, &expected})
+      for (float& value : *values) value *= 0x1p24F;
+    EXPECT_TRUE(round_trip(*compressor, scaled, {.columns = kColumns}) == expected) << spec;
+    for (std::size_t i = 0; i < x.size(); i += 3) scaled[i] = std::numeric_limits<float>::max();
+    for (const float value : round_trip(*compressor, scaled, {.columns = kColumns}))
+      ASSERT_TRUE(std::isfinite(value)) << spec;
+  }
+}
+
+TEST(LeanColumns, EveryInstructionSetGivesTheSameBits) {
+  const auto use = [](std::int64_t target) {
+    hwy::SetSupportedTargetsForTest(target);
+    hwy::GetChosenTarget().Update(hwy::SupportedTargets());
+  };
+  const SliceContext context{.columns = 37};
+  for (const char* spec : kAllWidths) {
+    const auto compressor = make_compressor(spec);
+    for (const std::string& kind : input_kinds()) {
+      const Floats x = make_input(kind, 4000, 1);
+      const Bytes payload = encode(*compressor, x, context);
+      const auto decoded = bits(decode(*compressor, payload, x.size(), context));
+      for (const std::int64_t target : hwy::SupportedAndGeneratedTargets()) {
+        use(target);
+        EXPECT_TRUE(encode(*compressor, x, context) == payload) << spec << kind;
+        EXPECT_TRUE(bits(decode(*compressor, payload, x.size(), context)) == decoded) << spec << kind;
+      }
+      use(0);
+    }
+  }
+}
+
+TEST(LeanColumns, APayloadIsRefusedWithOtherColumns) {
+  const auto compressor = make_compressor("lean");
+  const Floats x = gaussian(4096, 1);
+  const Bytes payload = encode(*compressor, x, {.columns = 64});
+  EXPECT_EQ(payload.size(), compressor->max_payload_bytes(4096) + 32 + 2);
+  EXPECT_THROW(decode(*compressor, payload, 4096), Error);
+  EXPECT_THROW(decode(*compressor, payload, 4096, {.columns = 128}), Error);
+  EXPECT_THROW(decode(*compressor, encode(*compressor, x), 4096, {.columns = 64}), Error);
+}
+
+}  // namespace
+}  // namespace tersum::test
