@@ -155,6 +155,11 @@ def is_thawed(flat: Any) -> bool:
     return any(one.requires_grad for one in flat._params or [flat])
 
 
+def shapes_in(flat: Any) -> list[tuple[int, ...]]:
+    """Returns the shapes of the original parameters in a flat parameter of FSDP1."""
+    return [tuple(shape) for shape in getattr(flat, "_shapes", ())]
+
+
 def trainable_sizes(flat: Any) -> list[int]:
     """Returns the elements of each trained parameter in a flat one, on all shards together."""
     originals = flat._params or [flat] * len(flat._shapes)

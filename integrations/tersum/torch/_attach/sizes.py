@@ -52,6 +52,7 @@ class GradientSizes(NamedTuple):
     has_rules: bool = False  # TERSUM_COMPRESSOR_RULES is set
     parts: Sequence[Part] = ()
     trained_fraction: float = 1  # FSDP1 also reduces zeros for the frozen parts of a module.
+    longest_row: int = 0  # elements; no slice of `lean` is smaller than a tile of rows
 
 
 class WeightSizes(NamedTuple):

@@ -16,6 +16,7 @@ from ..._velocity import load_velocities, velocities_of
 from .._errors import translated
 from .._wrappers import parameters_of
 from .clipping import Norms
+from .buckets import segments_in_bucket
 from .exchange import Declared, Exchange
 from .turns import changes_state
 
@@ -141,6 +142,7 @@ class DdpAverager:
                 dtypes[parameter],
                 places[parameter],
                 undoes_momentum=parameter not in self._without_momentum,
+                segments=segments_in_bucket(self._names[parameter], parameter),
             )
             for parameter in parameters
         ]

@@ -7,12 +7,22 @@ from collections.abc import Container, Sequence
 import torch
 from torch import Tensor
 
+from ..._exchange.plan import Segment
+
 
 def strides_in_bucket(parameter: Tensor) -> tuple[int, ...]:
     """Returns the strides in DDP's bucket: the parameter's, unless they have gaps or overlap."""
     if torch.empty_like(parameter, device="meta").stride() == parameter.stride():
         return parameter.stride()
     return torch.empty(parameter.shape, device="meta").stride()
+
+
+def segments_in_bucket(name: str, parameter: Tensor) -> tuple[Segment, ...]:
+    """Describes a gradient whose axes lie in another order in DDP's bucket, and no other."""
+    if parameter.is_contiguous() or parameter.is_complex():
+        return ()
+    axes = sorted(zip(strides_in_bucket(parameter), parameter.shape), reverse=True)
+    return (Segment(name, parameter.numel(), tuple(size for _, size in axes)),)
 
 
 def view_in_bucket(parameter: Tensor, values: Tensor, strides: Sequence[int]) -> Tensor:

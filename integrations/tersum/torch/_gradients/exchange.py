@@ -21,6 +21,7 @@ from ..._exchange import checkpoint as _checkpoint
 from ..._exchange import muon as _muon
 from ..._exchange.fetch import Fetched
 from ..._exchange.kept import KeptExchange, Options, Planned
+from ..._exchange.plan import Segment
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
 from ..._output import Log, warn
@@ -41,6 +42,7 @@ class Declared(NamedTuple):
     position: int
     owner: int = -1  # the only rank that receives the result, or -1 for all ranks
     undoes_momentum: bool = False  # as in Planned
+    segments: tuple[Segment, ...] = ()
 
 
 def bytes_of(saved: Tensor) -> Array:
@@ -101,7 +103,8 @@ def _planned(one: Declared, device: torch.device) -> Planned:
     if not one.dtype.is_floating_point or one.dtype not in ELEMENT_TYPES:
         raise ValueError(f"{one.name}: gradients of {one.dtype} are not supported")
     kind = tuple(one.shape), ELEMENT_TYPES[one.dtype], one.position
-    return Planned(one.name, *kind, device.type != "cpu", one.owner, "", one.undoes_momentum)
+    place = device.type != "cpu", one.owner
+    return Planned(one.name, *kind, *place, "", one.undoes_momentum, one.segments)
 
 
 def _memory_of(tensor: Tensor, declared: Declared, device: torch.device) -> Array:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices
+from ..._exchange.plan import Segment
 from ..._exchange.sizes import Rounds, Slices
 from ..._tensors import digest_of
 from .. import _groups, _link
@@ -44,6 +45,7 @@ _RUN_BYTES, _RUN_SECONDS, _RUN_CALLS, _IN_FLIGHT = 512 << 20, 0.25, 32, 8
 _LINK_BOUND = 1.1  # Larger calls cannot gain on one that is within this factor of the link's time.
 _RUNS = 3
 _LINE, _VECTOR = 128, 16  # the bytes of a cache line, and of the widest access of a kernel
+_SHARD_COLUMNS = 1024  # A timed shard has rows, so that their scales are timed and checked too.
 _LATE_STEP = 1 << 40  # No compressor warms up any more.
 _WEIGHT = 0.02  # the usual size of a weight
 _UPDATE = 5e-4  # A step moves a weight by this fraction of that size, as a fine-tuning does.
@@ -177,7 +179,9 @@ class TersumSide:
         dtype, ranks = self.shape.dtype, backend.size()
         declared = [Declared("g", (count // COLUMNS, COLUMNS), dtype, 0)]
         if self.shape.is_scattered:
-            declared = [Declared(f"g{r}", (count // ranks,), dtype, 0, r) for r in range(ranks)]
+            size = count // ranks
+            rows = (Segment("g", size, (count, _SHARD_COLUMNS)),)
+            declared = [Declared(f"g{r}", (size,), dtype, 0, r, False, rows) for r in range(ranks)]
         budget = self.shape.budget if device == self.device else USUAL
         exchange = Exchange(backend, Choice(spec, ";"), device, budget=budget, is_probe=True)
         exchange.plan(declared)

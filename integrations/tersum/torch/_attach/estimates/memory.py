@@ -88,6 +88,7 @@ def _answers(facts: Facts, choices: Choices, budget: Budget) -> Iterator[Sizes]:
             gradient_bytes=part.size,
             has_owners=part.is_scattered,
             has_rules=facts.gradients.has_rules,
+            longest_row=facts.gradients.longest_row,
         )
 
 

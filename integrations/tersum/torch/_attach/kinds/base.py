@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from .... import _devices, _torch_private
+from ...._exchange.sizes import longest_row
 from ...._patches import Function, Patch
 from ... import _compress
 from ..._compressed import COMPRESSIBLE
@@ -283,6 +284,11 @@ class Kind:
         """Returns the elements of each whole gradient that Tersum gets, and its dtype as sent."""
         return []
 
+    def _trained_shapes(self) -> list[Sequence[int]]:
+        """Returns the whole shape of each trained parameter."""
+        trained = (one for one in all_parameters(self.model) if one.requires_grad)
+        return [getattr(one, "ds_shape", one.shape) for one in trained]
+
     def _messages(self, counts: list[int]) -> tuple[list[int], int]:
         """Returns the elements of each call for gradients of `counts`, and its number of parts."""
         return counts, 1
@@ -309,6 +315,7 @@ class Kind:
             slice_bytes=limits.slice_bytes,
             credit_bytes=limits.credit_bytes,
             has_rules=policy.has_rules(),
+            longest_row=longest_row(self._trained_shapes()),
         )
         return self._completed(found, counts, element)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -123,6 +123,9 @@ class Fsdp1(Kind):
             dtype = precision.reduce_dtype or precision.param_dtype or one.dtype
             found += [(count, dtype) for count in counts]
         return found
+
+    def _trained_shapes(self) -> list[Sequence[int]]:
+        return [shape for one in self._thawed_parameters() for shape in flat.shapes_in(one)]
 
     def _completed(self, found: GradientSizes, counts: list[int], element: float) -> GradientSizes:
         wrappers = self.model.fsdp_modules(self.model)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import torch
 
+from ...._exchange.plan import Segment
 from ..rules import Choice, Rule, rules_of, with_rules
 
 EVERY_RANK = -1
@@ -22,6 +23,7 @@ class Piece(NamedTuple):
     shape: tuple[int, ...]
     dtype: torch.dtype
     owner: int = EVERY_RANK
+    whole_shape: tuple[int, ...] = ()  # that of the parameter, once cut() has cut it
 
     @property
     def size(self) -> int:
@@ -32,6 +34,11 @@ class Piece(NamedTuple):
     def name(self) -> str:
         """The piece's name in the exchange, which is "parameter@start"."""
         return f"{self.parameter}@{self.start}"
+
+    @property
+    def segment(self) -> Segment:
+        """Where the piece lies in the rows of its parameter."""
+        return Segment(self.parameter, self.size, self.whole_shape or self.shape, self.start)
 
 
 def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
@@ -47,7 +54,8 @@ def cut(whole: Piece, ranges: Iterable[tuple[int, int, int]]) -> list[Piece]:
         size = min(stop, whole.size) - max(start, 0)
         if size > 0:
             shape = whole.shape if size == whole.size else (size,)
-            pieces.append(whole._replace(start=max(start, 0), shape=shape, owner=owner))
+            part = whole._replace(start=max(start, 0), shape=shape, whole_shape=whole.shape)
+            pieces.append(part._replace(owner=owner))
     return pieces
 
 

@@ -107,7 +107,7 @@ class PieceSums:
         places = fusion.positions(sizes, owners, self._bucket_bytes > 0, stubs)
         self._companions = fusion.Companions(sizes, owners, places, self._bucket_bytes)
         declared = [
-            Declared(one.name, one.shape, one.dtype, place, one.owner)
+            Declared(one.name, one.shape, one.dtype, place, one.owner, segments=(one.segment,))
             for one, place in zip(self._planned, places)
         ]
         self.exchange.plan(declared, sums=True)

@@ -16,6 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...._exchange.plan import Segment
+from ...._names import without_wrappers
 from ... import _groups
 from ..._private_fsdp import ShardedUnit
 from ..._private_parameters import mesh_of, parameters_in
@@ -27,6 +29,14 @@ Run = list[int]  # indices of parameters
 Pack = list[Run]
 
 
+def shard_shapes(unit: ShardedUnit, shards: int) -> list[tuple[int, ...]]:
+    """Returns the padded shape of each parameter's shard, on a mesh with so many shards."""
+    return [
+        (*shape[:cut], -(-shape[cut] // shards), *shape[cut + 1 :])
+        for shape, cut in zip(unit.shapes, unit.dimensions)
+    ]
+
+
 class Cuts:
     """Decides which parameters of one fully_shard() module are compressed together.
 
@@ -34,13 +44,17 @@ class Cuts:
     vector. Parameters are given as indices into FSDP's list. It does not keep them alive.
     """
 
-    def __init__(self, unit: ShardedUnit, outside: Outside, specs: list[str | None]) -> None:
+    def __init__(
+        self, unit: ShardedUnit, outside: Outside, specs: list[str | None], names: list[str]
+    ) -> None:
         """Records how each of the unit's parameters is split or replicated along `outside`.
 
         outside: The mesh dimensions other than those of data parallelism, such as tensor
             parallelism.
         specs: For each parameter the compressor spec of its rule, or None if no rule matches.
+        names: For each parameter a name by which a rule can refer to it.
         """
+        self.segments = list(map(Segment, names, unit.sizes, shard_shapes(unit, unit.shards)))
         layouts = [one.layout for one in parameters_in(unit)]
         self.outside, self.specs, self._sizes = outside, specs, unit.sizes
         self._holders: list[Hashable] = [()] * len(layouts)
@@ -115,7 +129,7 @@ def cuts_of(
     """
     rules = [] if choice is None else _rules.rules_of(choice)
     prefixes = collections.defaultdict(list)
-    for prefix, module in model.named_modules(remove_duplicate=False) if rules else ():
+    for prefix, module in model.named_modules(remove_duplicate=False):
         prefixes[module].append(f"{prefix}." if prefix else "")
     dimensions = dimensions_of(one.layout for _, unit in units for one in parameters_in(unit))
     outsides: dict[tuple[Any, Any], Outside] = {}
@@ -128,13 +142,14 @@ def cuts_of(
             outsides[groups] = Outside(ranks, size, mesh, dimensions, keeps_state)
         modules = _rules.module_aliases(model, name)
         for_all = {rule for rule in rules if rule.matches_module(modules, unit.shards)}
-        specs = []
+        specs, first_names = [], []
         for parameter in parameters_in(unit):
             names = [
                 prefix + own for module, own in parameter.places for prefix in prefixes[module]
             ]
+            first_names.append(without_wrappers(names[0] if names else parameter.places[0][1]))
             names = [alias for one in names for alias in _rules.aliases(model, one)]
             matching = (rule.spec for rule in rules if rule in for_all or rule.matches(names))
             specs.append(next(matching, None))
-        found.append(Cuts(unit, outsides[groups], specs))
+        found.append(Cuts(unit, outsides[groups], specs, first_names))
     return found

@@ -19,6 +19,7 @@ from ...._output import Log, warn
 from ... import _groups
 from ..._private_fsdp import ShardedUnit
 from ..exchange import about, residuals_in, warn_of_strays
+from .cuts import shard_shapes
 from .saved import CARRIED, PACKED, Keys, Parts, Place, floats, pieces, run_names
 from .stage import Stage, compressible_in
 
@@ -73,18 +74,10 @@ def _has_same_mesh(state: Parts, name: str, unit: ShardedUnit, stages: list[Stag
     return True
 
 
-def _shard_shapes(unit: ShardedUnit, shards: int) -> list[tuple[int, ...]]:
-    """Returns the padded shape of each parameter's shard, on a mesh with so many shards."""
-    return [
-        (*shape[:cut], -(-shape[cut] // shards), *shape[cut + 1 :])
-        for shape, cut in zip(unit.shapes, unit.dimensions)
-    ]
-
-
 def _has_other_shapes(state: Parts, name: str, unit: ShardedUnit) -> bool:
     """Returns whether the module's parameters had other sizes when one rank saved `state`."""
     place = _place_in(state, name, unit)
-    sizes = list(map(math.prod, _shard_shapes(unit, place.shards if place else unit.shards)))
+    sizes = list(map(math.prod, shard_shapes(unit, place.shards if place else unit.shards)))
     for keys in Keys(name, is_scatter=True), Keys(name, is_scatter=False):
         if keys.layout in state and keys.pending() in state:
             pairs = zip(sizes, keys.read_layout(state, unit))
@@ -103,7 +96,7 @@ class _SavedResiduals:
         shards, replicas: The shape of the mesh on which they were saved.
         """
         self._name, self._unit, self._shards, self._replicas = name, unit, shards, replicas
-        self._shapes = _shard_shapes(unit, shards)
+        self._shapes = shard_shapes(unit, shards)
         self._sizes = [math.prod(shape) for shape in self._shapes]
         self.values = torch.zeros(shards, sum(self._sizes), dtype=torch.float32, device="cpu")
         self._columns = pieces(self.values, range(len(self._sizes)), self._sizes)

@@ -146,7 +146,7 @@ class Stage:
         """
         choice = self.cuts.choice_for(self._choice, next(iter(runs.values()))[0])
         exchange = Exchange(self._backend, choice, self._device, budget=self._budget)
-        vectors = Vectors(exchange, self.unit, self.is_scatter, runs)
+        vectors = Vectors(exchange, self.unit, self.is_scatter, runs, self.cuts.segments)
         vectors.note_muon(self._for_muon)
         return vectors
 

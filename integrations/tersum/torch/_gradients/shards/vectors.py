@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ...._exchange.plan import Segment
 from ..._compressed import COMPRESSIBLE
 from ..._private_fsdp import ShardedUnit
 from ..exchange import Declared, Exchange, about, bytes_of
@@ -23,19 +24,26 @@ class Vectors:
     """
 
     def __init__(
-        self, exchange: Exchange, unit: ShardedUnit, is_scatter: bool, runs: Mapping[str, Run]
+        self,
+        exchange: Exchange,
+        unit: ShardedUnit,
+        is_scatter: bool,
+        runs: Mapping[str, Run],
+        segments: Sequence[Segment],
     ) -> None:
         """Orders the runs by length, as `runs`. Call plan() or load() before submit().
 
         is_scatter: If True, each shard's result goes only to its owner, as in a reduce-scatter.
             Otherwise this rank's shard is all-reduced across replicas.
         runs: The runs by name. Random draws and saved residuals depend on these names.
+        segments: Describes the shard of each of the unit's parameters.
         """
         self.exchange, self._unit = exchange, unit
         self._lengths = {name: sum(unit.sizes[i] for i in run) for name, run in runs.items()}
         # Short vectors stay uncompressed, and only neighbours with one compressor share messages.
         self._names = sorted(runs, key=self._lengths.__getitem__)
         self.runs = [runs[name] for name in self._names]
+        self._segments = {name: tuple(segments[i] for i in run) for name, run in runs.items()}
         self.members = sorted(index for run in self.runs for index in run)
         shards = range(unit.shards)
         self._owners = {shard: shard for shard in shards} if is_scatter else {unit.shard: -1}
@@ -65,7 +73,14 @@ class Vectors:
             return
         sums = self._sums(sums)
         gradients = [
-            Declared(f"{name}[{shard}]", (self._lengths[name],), dtype, 0, owner)
+            Declared(
+                f"{name}[{shard}]",
+                (self._lengths[name],),
+                dtype,
+                0,
+                owner,
+                segments=self._segments[name],
+            )
             for shard, owner in self._owners.items()
             for name in self._names
         ]
