@@ -214,19 +214,21 @@ class Workbench {
     return row;
   }
 
-  /// Prints the bandwidth of the fused calls, if `spec` has them.
+  /// Prints the bandwidth of the fused calls on a matrix, if `spec` has them.
   void print_fused(const std::string& spec, DType dtype) {
     const auto coder = DeviceCompressor::make(*make_compressor(spec));
     if (!coder->is_fused()) return;
     constexpr std::size_t kRanks = 4;
-    const std::size_t payload = coder->payload_bytes(count_), stride = (payload + 255) / 256 * 256;
+    constexpr std::uint32_t kColumns = 4096;
+    const std::size_t payload = coder->payload_room(count_, kColumns);
+    const std::size_t stride = (payload + 255) / 256 * 256;
     const std::size_t array = count_ * element_bytes(dtype);
     std::vector<DeviceBuffer> inboxes;
     for (int t = 0; t < turns_; ++t) {
       inboxes.emplace_back(kRanks * stride);
       for (std::uint32_t rank = 0; rank < kRanks; ++rank)
-        coder->compress(stream_, gradient(t), DType::Float32, count_, {.rank = rank},
-                        inboxes.back().data() + rank * stride);
+        coder->compress(stream_, gradient(t), DType::Float32, count_,
+                        {.rank = rank, .columns = kColumns}, inboxes.back().data() + rank * stride);
     }
     const auto inbox = [&](int i) { return inboxes[static_cast<std::size_t>(i % turns_)].data(); };
     // Each gradient's memory takes the next one's numbers as bf16. The last has no next one.
@@ -245,14 +247,15 @@ class Workbench {
                   100 * rate / nominal_bytes_per_us());
     };
     print("encode", array + payload, [&](int i) {
-      coder->compress(stream_, gradient(i % arrays), dtype, count_, {}, inbox(i));
+      coder->compress(stream_, gradient(i % arrays), dtype, count_, {.columns = kColumns}, inbox(i));
     });
     print("decode", array + payload, [&](int i) {
-      coder->decompress_to(stream_, {inbox(i)}, gradient(i), dtype, count_, status);
+      coder->decompress_to(stream_, {.first = inbox(i), .columns = kColumns}, gradient(i), dtype,
+                           count_, status);
     });
     print("mean of 4", array + kRanks * payload, [&](int i) {
-      coder->decompress_to(stream_, {inbox(i), kRanks, stride, kRanks}, gradient(i), dtype, count_,
-                           status);
+      coder->decompress_to(stream_, {inbox(i), kRanks, stride, kRanks, false, kColumns},
+                           gradient(i), dtype, count_, status);
     });
     std::printf("\n");
     status.fetch(stream_);

@@ -9,7 +9,7 @@ AdamW, a linear schedule, and clipping at a norm of 1. All methods see the same 
 Dense training doubles or halves its learning rate until both neighbours are worse. Each method
 then tries these three rates with the first seed, and repeats its best with two more seeds. It
 passes if it keeps 98 % of the improvement in held-out loss, or if its mean loss is no higher than
-that of the worst dense seed. --rate skips the search, and runs one seed at that rate.
+that of the worst dense seed. --rate skips the search, and runs all seeds at that rate.
 
 Each run becomes a line of --runs, and is not repeated. So the test can be stopped and continued,
 and several processes can share it by taking different settings or specs.
@@ -122,8 +122,7 @@ def compare(trainings: Trainings, name: str, specs: Sequence[str], rate: float |
     dense: list[float] = []
     for spec in ["none", *specs]:
         chosen = rate or best_rate(trainings, setting, spec, middle)
-        seeds = SEEDS if rate is None else SEEDS[:1]
-        losses = [trainings.after(setting, spec, chosen, seed) for seed in seeds]
+        losses = [trainings.after(setting, spec, chosen, seed) for seed in SEEDS]
         dense = dense or losses
         mean, improvement = statistics.mean(losses), before - statistics.mean(dense)
         kept = (before - mean) / improvement
@@ -150,7 +149,7 @@ def main() -> None:
     add("--settings", default=",".join(SETTINGS), help="some of " + ",".join(SETTINGS))
     add("--steps", type=int, default=200)
     add("--length", type=int, default=32, help="tokens of a row")
-    add("--rate", type=float, help="one run of each method, at this learning rate")
+    add("--rate", type=float, help="the learning rate of all methods, in place of a search")
     add("--runs", type=Path, default=Path("fine_tuning.jsonl"))
     add("--device", default="cpu", help="of the model; the codec always runs on the CPU")
     add("--threads", type=int, default=1)

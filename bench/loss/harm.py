@@ -66,11 +66,13 @@ FLOOR = Way("dense, another order of the data", order=1)
 class Link:
     """Averages the gradients of one compressed training. The codec runs on the CPU."""
 
-    def __init__(self, training: Training, build: Path, like: Tensor) -> None:
+    def __init__(self, training: Training, build: Path, stack: Stack) -> None:
+        like = stack.weights[0]
         way, self._codec = training.way, Codec(build, training.way.spec, training.seed)
         self._encodes_sums = way.is_ddp and self._codec.encodes_sums(way.hosts)
         self._parts = torch.empty(way.hosts, len(like), pin_memory=like.is_cuda)
         self.total = torch.empty(len(like), pin_memory=like.is_cuda)
+        self._matrices = list(zip(stack.matrices(self._parts), stack.matrices(self.total[None])))
 
     def load(self, parts: Tensor) -> None:
         """Begins to copy the gradients of MOST_HOSTS hosts, summed to those of its own hosts."""
@@ -78,10 +80,11 @@ class Link:
 
     def exchange(self, step: int) -> None:
         """Leaves what all hosts receive in `total`."""
-        for rank, part in enumerate(self._parts):
-            self._codec.send(part, self.total, step, 0, rank)
-        if self._encodes_sums:
-            self._codec.send(self.total, self.total, step, 0, OWNER)
+        for key, (parts, (total,)) in enumerate(self._matrices):
+            for rank, part in enumerate(parts):
+                self._codec.send(part, total, step, key, rank)
+            if self._encodes_sums:
+                self._codec.send(total, total, step, key, OWNER)
 
 
 def corpus(options: argparse.Namespace) -> tuple[Tensor, Tensor]:
@@ -126,7 +129,7 @@ def train(
         for step in range(steps)
     ]
     links = {
-        index: Link(one, options.build, stack.weights[0])
+        index: Link(one, options.build, stack)
         for index, one in enumerate(trainings)
         if one.way.spec != "none"
     }

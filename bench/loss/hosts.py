@@ -39,7 +39,8 @@ class Codec:
         x, arrives = x.cpu().contiguous(), to.cpu()
         arrays = [ctypes.c_void_p(array.data_ptr()) for array in (x, arrives)]
         numbers = [ctypes.c_uint64(number) for number in (x.numel(), step, key, rank)]
-        if self._library.tersum_round_trip(self._spec, self._seed, *arrays, *numbers, adds):
+        shape = (ctypes.c_size_t * x.dim())(*x.shape), ctypes.c_size_t(x.dim())
+        if self._library.tersum_round_trip(self._spec, self._seed, *arrays, *numbers, adds, *shape):
             sys.exit(1)
         if arrives is not to:
             to.copy_(arrives)

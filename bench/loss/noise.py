@@ -22,34 +22,35 @@ from hosts import LEAST_ELEMENTS, Codec
 from tasks import FineTuning
 
 BATCHES, DRAWS, ROWS = 8, 256, 512
-MOST_FOR_BIAS = 1 << 15  # elements of each matrix
+ROWS_FOR_BIAS = 64  # of each matrix
 
 
 def gradients_of(name: str) -> list[torch.Tensor]:
-    """Returns a tensor for each matrix of the model, with a row for each batch."""
+    """Returns a tensor for each matrix of the model, with its gradient for each batch."""
     task = FineTuning(name, 64)
     model = task.model()
     matrices = [weight for weight in model.parameters() if weight.dim() == 2]
     samples = [
-        [one[:ROWS].flatten().clone() for one in torch.autograd.grad(loss, matrices)]
+        [one[:ROWS].clone() for one in torch.autograd.grad(loss, matrices)]
         for loss in (task.loss(model, batch) for batch in task.batches(1, BATCHES, 1))
     ]
     return [torch.stack(same) for same in zip(*samples) if same[0].numel() >= LEAST_ELEMENTS]
 
 
 def arrivals(codec: Codec, sent: torch.Tensor, key: int) -> torch.Tensor:
-    """Returns what arrives of each row of `sent`, each in another step."""
+    """Returns what arrives of each matrix in `sent`, each in another step."""
     got = torch.empty(sent.shape)
-    for step, row in enumerate(sent):
-        codec.send(row, got[step], step, key, 0)
+    for step, matrix in enumerate(sent):
+        codec.send(matrix, got[step], step, key, 0)
     return got
 
 
 def bias_of(codec: Codec, gradients: list[torch.Tensor]) -> float:
     ratios = []
     for key, sent in enumerate(gradients):
-        x = sent[0, : min(MOST_FOR_BIAS, sent.shape[1] // 64 * 64)]
-        errors = (arrivals(codec, x.expand(DRAWS, -1), key) - x).view(DRAWS, -1, 64).double()
+        x = sent[0, :ROWS_FOR_BIAS]
+        errors = (arrivals(codec, x.expand(DRAWS, -1, -1), key) - x).flatten(1).unfold(1, 64, 64)
+        errors = errors.double()
         squares = errors.square().sum((0, 2))
         ratios.append((errors.sum(0).square().sum(1) / squares)[squares > 0])
     return float(torch.cat(ratios).mean())
@@ -65,7 +66,7 @@ def row_of(codec: Codec, gradients: list[torch.Tensor]) -> str:
         is_live = (sent != 0).sum(0, dtype=torch.int8) >= BATCHES - 1
         starved += int(((got == 0).sum(0, dtype=torch.int8) >= BATCHES - 1)[is_live].sum())
         live += int(is_live.sum())
-        x, y = sent[:, ::101].double(), got[:, ::101].double()
+        x, y = sent.flatten(1)[:, ::101].double(), got.flatten(1)[:, ::101].double()
         noises.append(((y - x).square().sum(0) / x.square().sum(0))[x.any(0)])
     median, high = torch.cat(noises).quantile(torch.tensor([0.5, 0.95]).double()).tolist()
     bias = bias_of(codec, gradients)
