@@ -96,6 +96,7 @@ nav:
           - reference/jax.md
           - reference/python.md
           - reference/parameter-server.md
+      - reference/glossary.md
       - This release:
           - reference/performance.md
           - results/README.md
