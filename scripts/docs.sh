@@ -28,11 +28,17 @@ fi
 NO_MKDOCS_2_WARNING=1 "$tools/bin/mkdocs" build || fail "the site has warnings or errors"
 
 manual=(docs/index.md docs/guide/*.md docs/reference/*.md)
-most_words=40000
-words=$(cat "${manual[@]}" | LC_ALL=C.UTF-8 wc -w)
-((words <= most_words)) ||
-  fail "index, guide and reference have $words words, and may have $most_words: move mechanisms to docs/design"
-echo "Index, guide and reference have $words of at most $most_words words"
+
+# limit_words PART MOST PAGE...: fails if these pages have more than MOST words.
+limit_words() {
+  local words
+  words=$(cat "${@:3}" | LC_ALL=C.UTF-8 wc -w)
+  ((words <= $2)) || fail "$1: $words words, but at most $2 are allowed. Corner cases belong in tests and errors"
+  echo "$1: $words of at most $2 words"
+}
+limit_words "The guide" 10000 docs/guide/*.md
+limit_words "Index, guide and reference" 40000 "${manual[@]}"
+limit_words "The whole manual" 60000 "${manual[@]}" docs/design/*.md
 
 diary='no longer|any ?more|used to|formerly|previously|(is|are|has|have) now|since (version |release )?[0-9]+\.[0-9]'
 if grep -nowiE "($diary)" "${manual[@]}" README.md CHANGELOG.md; then
