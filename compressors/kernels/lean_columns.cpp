@@ -20,12 +20,15 @@ namespace tersum::compressors::HWY_NAMESPACE {
 namespace {
 
 using lean::kBaseColumns;
+using lean::kSums;
 using lean::kWordColumns;
 
 /// Columns whose sums are made together. Those stay in the nearest cache.
-constexpr std::uint32_t kStrip = 2048;
+constexpr std::uint32_t kStrip = 1024;
 /// Rows that are read side by side, so that a sum is loaded and stored less often.
 constexpr std::size_t kRowsAtOnce = 4;
+
+using Sums = std::array<std::array<float, kStrip>, kSums>;
 
 /// Adds the finite magnitudes of kRows rows to `sums`, one row after the other.
 template <std::size_t kRows>
@@ -39,13 +42,16 @@ HWY_INLINE void add_rows(const float* first, std::size_t stride, float* sums, st
   });
 }
 
-/// Writes the words of `count` columns that share a base, and returns that base. `sums` has zeros
-/// behind them.
-HWY_INLINE std::byte write_words(const float* sums, std::uint32_t count, std::byte* words) {
+/// Writes the words of the `count` columns from `column` on, which share a base, and returns that
+/// base. `sums` has zeros behind them.
+HWY_INLINE std::byte write_words(const Sums& sums, std::uint32_t column, std::uint32_t count,
+                                 std::byte* words) {
   std::array<std::uint32_t, kBaseColumns> exponents;
   std::uint32_t largest = 0;
   for (std::uint32_t c = 0; c < kBaseColumns; ++c) {
-    exponents[c] = lean::exponent_for(std::bit_cast<std::uint32_t>(sums[c]));
+    std::uint32_t own[kSums];
+    for (std::size_t i = 0; i < kSums; ++i) own[i] = std::bit_cast<std::uint32_t>(sums[i][column + c]);
+    exponents[c] = lean::exponent_for(own);
     largest = std::max(largest, exponents[c]);
   }
   const std::uint32_t base = lean::base_for(largest);
@@ -66,20 +72,23 @@ void measure_columns(std::span<const float> input, const lean::Layout& layout, s
   std::byte* const words = body + layout.scale_words_at(tile);
   std::byte* const bases = body + layout.scale_bases_at(tile);
   const std::size_t rows = input.size() / columns, in_last_row = input.size() % columns;
-  alignas(64) std::array<float, kStrip> sums;
+  alignas(64) Sums sums;
   for (std::uint32_t strip = 0; strip < columns; strip += kStrip) {
     const std::uint32_t width = std::min(kStrip, columns - strip);
-    std::fill_n(sums.begin(), (width + kBaseColumns - 1) / kBaseColumns * kBaseColumns, 0.0F);
+    for (auto& one : sums) std::fill_n(one.begin(), lean::bases_for(width) * kBaseColumns, 0.0F);
+    const auto start = [&](std::size_t row) { return &input[row * columns + strip]; };
     std::size_t row = 0;
-    for (; row + kRowsAtOnce <= rows; row += kRowsAtOnce)
-      add_rows<kRowsAtOnce>(&input[row * columns + strip], columns, sums.data(), width);
-    for (; row < rows; ++row) add_rows<1>(&input[row * columns + strip], 0, sums.data(), width);
+    for (; row + kSums * kRowsAtOnce <= rows; row += kSums * kRowsAtOnce) {
+      for (std::size_t i = 0; i < kSums; ++i)
+        add_rows<kRowsAtOnce>(start(row + i), kSums * columns, sums[i].data(), width);
+    }
+    for (; row < rows; ++row) add_rows<1>(start(row), 0, sums[row % kSums].data(), width);
     if (in_last_row > strip)
-      add_rows<1>(&input[row * columns + strip], 0, sums.data(),
+      add_rows<1>(start(row), 0, sums[row % kSums].data(),
                   std::min<std::size_t>(width, in_last_row - strip));
     for (std::uint32_t c = 0; c < width; c += kBaseColumns)
       bases[(strip + c) / kBaseColumns] =
-          write_words(&sums[c], std::min(kBaseColumns, width - c),
+          write_words(sums, c, std::min(kBaseColumns, width - c),
                       words + (strip + c) / kWordColumns * sizeof(std::uint32_t));
   }
 }

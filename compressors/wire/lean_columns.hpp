@@ -24,10 +24,18 @@ constexpr std::size_t bases_for(std::uint32_t columns) noexcept {
   return (columns + kBaseColumns - 1) / kBaseColumns;
 }
 
-/// Returns the exponent for a column whose finite magnitudes add up to the fp32 with the bits `sum`.
-/// Divided by that scale, every sum from 2^-78 to 2^48 comes near 2^48.
-constexpr std::uint32_t exponent_for(std::uint32_t sum) noexcept {
-  const std::uint32_t nearest = (sum + 0x400000U) >> 23;
+/// A column has so many sums of finite magnitudes. Row r of a tile goes into sum r modulo this.
+inline constexpr std::size_t kSums = 4;
+
+/// Returns the exponent for a column whose sums are the fp32 numbers with these bits. The mean of
+/// the bits is about that of the logarithms, so one row that is far above the others cannot impose
+/// its own pattern on them. Sums of zero count as the largest one. Divided by that scale, every
+/// mean from 2^-78 to 2^48 comes near 2^48.
+constexpr std::uint32_t exponent_for(const std::uint32_t (&sums)[kSums]) noexcept {
+  std::uint32_t largest = 0, mean = 0;
+  for (const std::uint32_t sum : sums) largest = sum > largest ? sum : largest;
+  for (const std::uint32_t sum : sums) mean += (sum == 0 ? largest : sum) / std::uint32_t{kSums};
+  const std::uint32_t nearest = (mean + 0x400000U) >> 23;
   return nearest <= 48 ? 1 : nearest >= 48 + 127 ? 127 : nearest - 48;
 }
 

@@ -27,19 +27,27 @@ __device__ inline void measure_group(const void* input, const lean::Layout& layo
   if (tile >= layout.tile_count) return;
   const std::size_t size = lean::kTileRows * columns;
   const std::size_t end = tile + 1 == layout.tile_count ? layout.count : (tile + 1) * size;
-  float sum = 0;
+  float sums[lean::kSums] = {};
+  const auto add = [&](int row, float value) {
+    float& sum = sums[row % lean::kSums];
+    sum = __fadd_rn(sum, fabsf(finite_or_zero(value)));
+  };
   std::size_t at = column < columns ? tile * size + column : end;
   for (; at + (kLoadsInFlight - 1) * std::size_t{columns} < end; at += kLoadsInFlight * columns) {
     float x[kLoadsInFlight];
 #pragma unroll
     for (int i = 0; i < kLoadsInFlight; ++i) x[i] = element_at<kType>(input, at + i * columns);
 #pragma unroll
-    for (const float value : x) sum = __fadd_rn(sum, fabsf(finite_or_zero(value)));
+    for (int i = 0; i < kLoadsInFlight; ++i) add(i, x[i]);
   }
-  for (; at < end; at += columns)
-    sum = __fadd_rn(sum, fabsf(finite_or_zero(element_at<kType>(input, at))));
+  for (; at < end; at += lean::kSums * columns) {
+#pragma unroll
+    for (int i = 0; i < int{lean::kSums}; ++i)
+      if (at + i * columns < end) add(i, element_at<kType>(input, at + i * columns));
+  }
 
-  const std::uint32_t exponent = lean::exponent_for(bits_of(sum));
+  const std::uint32_t exponent =
+      lean::exponent_for({bits_of(sums[0]), bits_of(sums[1]), bits_of(sums[2]), bits_of(sums[3])});
   std::uint32_t largest = exponent;
   for (int lanes = 1; lanes < 32; lanes *= 2)
     largest = max(largest, __shfl_xor_sync(kAllLanes, largest, lanes));

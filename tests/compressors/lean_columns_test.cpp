@@ -47,6 +47,18 @@ TEST(LeanColumns, AnOutlierColumnGivesItsNeighboursNoMoreNoise) {
   }
 }
 
+// Keras, JAX and GPT-2 keep a layer's inputs in the rows. With one sum for each column, the scales
+// would follow that row alone, and the error would be far larger.
+TEST(LeanColumns, AnOutlierRowGivesTheOtherRowsLittleMoreNoise) {
+  constexpr std::uint32_t kColumns = 1024;
+  Floats x = gaussian(std::size_t{64} * kColumns, 4);
+  for (float& value : std::span(x).first(kColumns)) value *= 1e4F;
+  const Floats found = round_trip(*make_compressor("lean"), x, {.columns = kColumns});
+  double error = 0;
+  for (std::size_t i = kColumns; i < x.size(); ++i) error += std::pow(found[i] - x[i], 2);
+  EXPECT_LT(error / static_cast<double>(x.size() - kColumns), 0.02);
+}
+
 TEST(LeanColumns, EachElementIsRightOnAverage) {
   constexpr std::uint32_t kColumns = 24;
   constexpr std::uint64_t kTrials = 2000;

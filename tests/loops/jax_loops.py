@@ -6,6 +6,7 @@ import loop_suite as suite
 import numpy as np
 import optax
 import tersum.jax as tj
+from tersum._exchange.noise import noise_by_parameter
 
 
 def forward(weights, x):
@@ -200,6 +201,19 @@ LOOPS = {
 
 def failures(me, _front_end, cases):
     return suite.failures_of(Jax, LOOPS, me.rank, cases)
+
+
+def outliers(me, _front_end, specs):
+    """Returns by spec suite.drowned_share() of a step, and the metric of the matrix."""
+
+    def measure(spec):
+        average, gradient = tj.average_gradients(spec), {"weight": suite.spiky_gradient(me.rank)}
+        first, state = average.update(gradient, average.init(None))
+        jax.block_until_ready(average.update(gradient, state))
+        return suite.drowned_share(first["weight"]), noise_by_parameter()
+
+    tj.broadcast(0)
+    return {spec: measure(spec) for spec in specs}
 
 
 def link_bytes(me, _front_end, specs):

@@ -45,6 +45,28 @@ def batch(rank, step, number=0):
     return x, np.tanh(np.roll(x, 1, 1))
 
 
+def spiky_sizes():
+    """Returns the size of each element of a gradient whose rows and columns have outliers.
+
+    Two ranks cut it inside a row, and inside a block of lean.
+    """
+    rows, columns = np.ones((301, 1), np.float32), np.ones(192, np.float32)
+    rows[::3], columns[5::64] = 1000, 300
+    return rows * columns
+
+
+def spiky_gradient(rank):
+    sizes = spiky_sizes()
+    return np.random.default_rng(rank).standard_normal(sizes.shape, np.float32) * sizes
+
+
+def drowned_share(average):
+    """Returns the mean share of noise in the elements of what two ranks made of those gradients."""
+    exact = (spiky_gradient(0) + spiky_gradient(1)) / 2
+    noise = np.square(np.asarray(average).reshape(exact.shape) - exact)
+    return float((noise / (noise + np.square(spiky_sizes()) / 2)).mean())
+
+
 def task_mask(task):
     """Returns the weights of the outputs in the loss of task 0 or 1."""
     return (np.arange(WIDTH) % 2 == task).astype(np.float32)

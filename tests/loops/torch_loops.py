@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from launching import count_only_bytes
 from loop_suite import LEARNING_RATE, MAX_NORM, MOMENTUM
+from tersum._exchange.noise import noise_by_parameter
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
@@ -38,6 +39,18 @@ class Large(nn.Module):
 
     def forward(self, gradient):
         return (self.weight * gradient).sum()
+
+
+class Spiky(nn.Module):
+    """The gradient of its matrix is what forward() gets. In a flat buffer it lies behind a vector."""
+
+    def __init__(self, _seed):
+        super().__init__()
+        self.bias = nn.Parameter(torch.zeros(78))
+        self.weight = nn.Parameter(torch.zeros(suite.spiky_sizes().shape))
+
+    def forward(self, gradient):
+        return (self.weight * gradient).sum() + self.bias.sum()
 
 
 # ---- the front ends ----
@@ -196,7 +209,7 @@ class Zero0(Ddp):
         return None if self.stage else super().counters()
 
     def whole_weights(self):
-        sizes = [one.size for one in suite.first_weights(0)]
+        sizes = [getattr(one, "ds_numel", one.numel()) for one in self.net.parameters()]
         return engines.weights(self.model).split(sizes)
 
 
@@ -424,6 +437,22 @@ def joined(front_end):
 def failures(me, front_end, cases):
     with joined(front_end):
         return suite.failures_of(FRONT_ENDS[front_end], LOOPS, me.rank, cases)
+
+
+def outliers(me, front_end, specs):
+    """Returns by spec suite.drowned_share() of the first step, and the metric of the matrix."""
+
+    def measure(spec):
+        trainer = FRONT_ENDS[front_end](me.rank, spec).add(Spiky, momentum=0)
+        shares = []
+        for _ in range(3):
+            backward(trainer, trainer.model(torch.from_numpy(suite.spiky_gradient(me.rank))))
+            trainer.step()
+            shares = shares or [suite.drowned_share(trainer.whole_weights()[1] / -LEARNING_RATE)]
+        return shares[0], noise_by_parameter()
+
+    with joined(front_end):
+        return {spec: measure(spec) for spec in specs}
 
 
 def link_bytes(me, front_end, specs):
