@@ -387,7 +387,8 @@ def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
         ]
     (note,) = reasons.notes(fsdp, LEAN_DELTA, LEAN, OPEN)
     assert note.startswith("TERSUM_TORCH_ACCUMULATION=local would send gradients once")
-    assert reasons.notes(fsdp, DENSE_DELTA, LEAN, DENSE_DELTA) == [
+    assert reasons.notes(fsdp, DENSE_DELTA, LEAN, DENSE_DELTA) == reasons.kept([]) == []
+    assert reasons.kept(choices.VARIABLES) == [
         "TERSUM_AUTO has kept your TERSUM_COMPRESSOR, TERSUM_TORCH_WEIGHTS and "
         "TERSUM_TORCH_ACCUMULATION"
     ]

@@ -126,3 +126,26 @@ def test_the_advice_on_rdma_follows_the_cause(monkeypatch, tmp_path):
         assert name in rdma._remedy("NCCL", "mlx5_0:1")
         del os.environ[name]
     assert rdma._remedy("NCCL", "mlx5_0:1").endswith("infiniband is missing")
+
+
+RULES = {"TERSUM_COMPRESSOR_RULES": "*.bias=none"}
+
+
+def test_the_lines_name_only_the_variables_that_the_user_has_set():
+    said = run(trains, "ddp", 1, auto=LEAN, environment=RULES).said
+    assert re.findall("has kept your (.*)", said) == ["TERSUM_COMPRESSOR_RULES"]
+
+
+def has_rules_on_rank_0(rank):
+    os.environ.update({} if rank else RULES)
+
+
+def is_refused(rank):
+    with pytest.raises(ValueError, match="set it alike") as caught:
+        trains(rank, "ddp", 1)
+    return str(caught.value)
+
+
+def test_ranks_of_which_only_one_has_rules_name_that_variable():
+    for message in run(is_refused, auto=LEAN, before=has_rules_on_rank_0).results:
+        assert 'rank 0 has TERSUM_COMPRESSOR_RULES="*.bias=none", and rank 1 ""' in message

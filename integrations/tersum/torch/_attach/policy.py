@@ -17,7 +17,7 @@ from .._gradients.rules import Choice
 from .._rendezvous import problem_with_settings
 from .estimates.choices import NONE, VARIABLES, Choices
 
-AUTO, ALL_CALLS = "TERSUM_AUTO", "TERSUM_TORCH_ALL_CALLS"
+AUTO, ALL_CALLS, RULES = "TERSUM_AUTO", "TERSUM_TORCH_ALL_CALLS", "TERSUM_COMPRESSOR_RULES"
 
 
 def _value(name: str) -> str:
@@ -32,7 +32,7 @@ def _word(name: str) -> str:
 
 def has_rules() -> bool:
     """Returns whether TERSUM_COMPRESSOR_RULES has a rule."""
-    return bool(_value("TERSUM_COMPRESSOR_RULES").strip("; "))
+    return bool(_value(RULES).strip("; "))
 
 
 def is_on(name: str) -> bool:
@@ -173,9 +173,11 @@ class Policy:
     is_launcher: bool = False  # Tersum finds the models by itself, and yields to the program.
     spec: str = ""  # the value of TERSUM_AUTO
     chooses: bool = False  # TERSUM_AUTO decides what happens to each model.
-    fixed: Choices = Choices()  # those of its three variables that the user has set
+    fixed: Choices = Choices()  # what the user has set. Rules fix the compressor too.
     may_leave_alone: bool = False  # No further variable turns anything on, so nothing is refused.
     has_all_calls: bool = False  # Tersum also replaces the backends NCCL and Gloo.
+    # The values of the variables that have led to `fixed`, by name. Messages name only these.
+    given: Mapping[str, str] = dataclasses.field(default_factory=dict, compare=False)
 
     @property
     def yields_to_graphs(self) -> bool:
@@ -218,10 +220,12 @@ def read() -> Policy:
         options = dataclasses.replace(options, compressor=spec)
         _rules.defaults[:] = [spec]
         _patches.pending.append(_rules.defaults.clear)
+    values = dict(zip(VARIABLES, fixed)) | {RULES: _value(RULES) if has_rules() else ""}
+    given = {name: value for name, value in values.items() if value}
     if has_rules():
         fixed = fixed._replace(compressor=fixed.compressor or spec)
     asks = has_rules() or options.overlap or any(value not in ("", NONE) for value in fixed)
-    return Policy(options, True, spec, True, fixed, not asks, is_on(ALL_CALLS))
+    return Policy(options, True, spec, True, fixed, not asks, is_on(ALL_CALLS), given)
 
 
 class Limits(NamedTuple):

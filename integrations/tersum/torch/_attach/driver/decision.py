@@ -23,7 +23,7 @@ from ..estimates.choices import NONE, PLAIN, Choices, Facts
 from ..estimates.plans import Plan
 from ..kinds import kind_of
 from ..lines import rdma, reasons
-from ..policy import AUTO, Options, Policy
+from ..policy import AUTO, RULES, Options, Policy
 from ..sizes import Sizes
 from .survey import Survey, host_room
 
@@ -55,9 +55,11 @@ def _require_same_settings(voters: Voters, policy: Policy) -> None:
     except ValueError as error:
         problem = problem or str(error)
     compressor = _agreement.written_out(fixed.compressor or spec)
-    meanings = (compressor if fixed.compressor else "", *fixed[1:], compressor)
-    variables = zip((*choices.VARIABLES, AUTO), (*fixed, spec), meanings)
-    own = [_agreement.Setting("", *one) for one in variables]
+    values, names = {**policy.given, AUTO: spec}, (*choices.VARIABLES, RULES, AUTO)
+    # Only whether there are rules bears on the decision. The setup compares what they say.
+    first = compressor if names[0] in values else ""
+    meanings = first, *fixed[1:], str(bool(fixed.compressor)), compressor
+    own = [_agreement.Setting("", n, values.get(n, ""), its) for n, its in zip(names, meanings)]
     _agreement.require_same_variables(voters.gather, own, problem)
 
 
@@ -201,7 +203,8 @@ class Decision:
             raise Objection(reasons.of_refusal(facts, survey.findings(), self._spec, self._fixed))
         chosen = memory.with_shares_on_gpu(facts, chosen, self._fixed)
         variables = chosen.as_variables(own.weights is not None)
-        notes = reasons.notes(facts, chosen, self._spec, self._fixed)
+        notes = reasons.kept(list(self._policy.given))
+        notes += reasons.notes(facts, chosen, self._spec, self._fixed)
         plan = Plan(survey.findings(), chosen, variables, notes)
         # Where a value is empty, the setup reads the user's variable, or takes the spec.
         values = Choices(*("" if given else one for given, one in zip(self._fixed, chosen)))

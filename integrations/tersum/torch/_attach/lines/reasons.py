@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 
 from ..._weights import DELTA
 from ..estimates import choices, memory
@@ -43,10 +44,13 @@ def notes(facts: Facts, chosen: Choices, spec: str, fixed: Choices) -> list[str]
     if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
         name = memory.assignments(with_delta, chosen)
         found.append(f"{name} is not used: in the trial it was slower than whole weights")
-    if given := [name for name, value in zip(choices.VARIABLES, fixed) if value]:
-        names = " and ".join(filter(None, [", ".join(given[:-1]), given[-1]]))
-        found.insert(0, f"{AUTO} has kept your {names}")
     return [note for note in found if note]
+
+
+def kept(given: Sequence[str]) -> list[str]:
+    """Returns the sentence on the variables that the user has set, if there are any."""
+    names = " and ".join(filter(None, [", ".join(given[:-1]), *given[-1:]]))
+    return [f"{AUTO} has kept your {names}"] if given else []
 
 
 def of_refusal(facts: Facts, findings: Findings, spec: str, fixed: Choices) -> str:
