@@ -67,11 +67,12 @@ def sent_bytes() -> int:
 
 
 def digest(model: torch.nn.Module) -> str:
-    """Of this rank's part of the weights."""
+    """Of this rank's part of the weights. It leaves the model as it is."""
     found = hashlib.sha256()
     for parameter in model.parameters():
         own = getattr(parameter, "ds_tensor", getattr(parameter, "_local_tensor", parameter))
-        found.update(own.detach().reshape(-1).view(torch.uint8).numpy().data)
+        copy = own.detach().clone()  # After numpy(), FSDP and ZeRO could not free the storage.
+        found.update(copy.reshape(-1).view(torch.uint8).numpy().data)
     return found.hexdigest()[:16]
 
 
