@@ -30,7 +30,8 @@ __all__ = ["TersumCallback", "TersumFabricStrategy", "TersumStrategy"]
 class TersumCallback(Events, Callback):
     """A Lightning callback that compresses gradients, and keeps the residuals in checkpoints.
 
-    Use it with the FSDP and DeepSpeed strategies. For DDP, TersumStrategy does the same.
+    Use it with the FSDP and DeepSpeed strategies. For DDP, TersumStrategy does the same. Both give
+    the spec, the bytes, the waiting and the noise to the Trainer's loggers, as `tersum/...`.
 
     compressor, rules, weights: as for tersum.torch.compress().
     accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.

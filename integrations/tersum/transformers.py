@@ -8,6 +8,7 @@ Example:
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
 from ._output import Log
-from .torch._attach import Options, Policy, checkpoints, policy
+from .torch._attach import Options, Policy, checkpoints, figures, policy
 from .torch._attach.parts import Parts
 from .torch._wrappers import refuse_tensor_parallelism_alone, wrapped_in
 
@@ -92,8 +93,59 @@ def _skip_unlogged_norms(trainer: Any) -> None:
     trainer._get_grad_norm = norm
 
 
+def _write_spec(reporter: Any, spec: str, step: int) -> None:
+    """Gives the spec to a callback of TensorBoard as text, and to one of W&B as configuration."""
+    if (writer := getattr(reporter, "tb_writer", None)) is not None:
+        figures.write_text(writer, spec, step)
+    elif (run := getattr(getattr(reporter, "_wandb", None), "run", None)) is not None:
+        run.config.update({figures.SPEC: spec}, allow_val_change=True)
+
+
+class _Logging(TrainerCallback):
+    """Adds Tersum's figures to the Trainer's logs. It stands before all callbacks that report them.
+
+    TersumCallback keeps its place, because the order of its other methods matters to a program.
+    """
+
+    def __init__(self, handler: Any, source: figures.Figures) -> None:
+        self._handler, self._figures = handler, source
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of a Trainer belongs to no training, so it gets a callback that does nothing."""
+        return TrainerCallback, ()
+
+    def install(self) -> None:
+        """Takes the place of any that a failed training has left. The Trainer is iterating."""
+        others = [one for one in self._handler.callbacks if not isinstance(one, _Logging)]
+        self._handler.callbacks = [self, *others]
+
+    def on_log(self, args: Any, state: Any, control: Any, **named: Any) -> None:
+        """Extends the entries with the training's loss, and those at its end.
+
+        Callbacks get only numbers, since many can take nothing else.
+        """
+        logs = named.get("logs") or {}
+        if not (keys := logs.keys() & {"loss", "train_loss"}):
+            return
+        if (entry := self._figures.take(state.global_step)) is None:
+            return
+        logs.update(entry.numbers)
+        for kept in state.log_history[-1:]:  # The Trainer has made this copy already.
+            if kept.get("step") == state.global_step and keys <= kept.keys():
+                kept.update(entry.numbers, **{figures.SPEC: entry.spec} if entry.spec else {})
+        for one in self._handler.callbacks if entry.spec and state.is_world_process_zero else ():
+            write = functools.partial(_write_spec, one, entry.spec, state.global_step)
+            figures.offer_spec(one, write)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Leaves the Trainer's callbacks as they were."""
+        self._handler.callbacks = [one for one in self._handler.callbacks if one is not self]
+
+
 class TersumCallback(TrainerCallback):
     """A Trainer callback that compresses gradients, and keeps the residuals in checkpoints.
+
+    It adds the spec, the bytes, the waiting and the noise to the Trainer's logs, as `tersum/...`.
 
     compressor, rules, weights: as for tersum.torch.compress().
     accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
@@ -183,6 +235,9 @@ class TersumCallback(TrainerCallback):
         if resumed:
             checkpoints.note_resume_from(resumed, wrapped_in(trainer.model_wrapped).values())
         self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._policy)
+        _Logging(
+            trainer.callback_handler, figures.Figures(self._parts, state.global_step)
+        ).install()
         for index, attachment in enumerate(self._parts.attachments):
             if self._policy.options.overlap and attachment.is_replicated and not args.max_grad_norm:
                 _skip_unlogged_norms(trainer)

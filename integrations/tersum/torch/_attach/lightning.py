@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Any
 
@@ -9,7 +10,7 @@ import torch.distributed as dist
 
 from ..._output import Log
 from .._wrappers import wrapped_in
-from . import checkpoints
+from . import checkpoints, figures
 from .attachment import State
 from .parts import Parts
 from .policy import Options, Policy
@@ -18,11 +19,54 @@ KEY = "tersum"  # the key in a checkpoint; further trained parts use "tersum1" a
 _KEYS = rf"{KEY}\d*"
 
 
+def _logged_step(trainer: Any) -> int:
+    """Returns the step at which Lightning logs the present batch. A step may have several updates."""
+    return int(getattr(trainer.fit_loop.epoch_loop, "_batches_that_stepped", trainer.global_step))
+
+
+def _write_spec(logger: Any, spec: str, step: int) -> None:
+    """Logs the spec as a hyperparameter, or as text for TensorBoard, which keeps only the first."""
+    if any(kind.__name__ == "TensorBoardLogger" for kind in type(logger).__mro__):
+        figures.write_text(logger.experiment, spec, step)
+    else:
+        logger.log_hyperparams({figures.SPEC: spec})
+
+
+class _Logging:
+    """Gives Tersum's figures to the loggers of one fit(), as often as Lightning logs."""
+
+    def __init__(self, trainer: Any, parts: Parts) -> None:
+        self._steps = self._logged = _logged_step(trainer)  # Both count the finished steps.
+        self._updates, self._figures = trainer.global_step, figures.Figures(parts, self._steps)
+
+    def end_batch(self, trainer: Any) -> None:
+        """Logs if the batch has ended with an update, and log_every_n_steps has come round."""
+        if trainer.global_step == self._updates:
+            return
+        self._updates, self._steps = trainer.global_step, _logged_step(trainer) + 1
+        if (every := trainer.log_every_n_steps) and self._steps // every > self._logged // every:
+            self.log(trainer)
+
+    def log(self, trainer: Any) -> None:
+        """Logs the steps since the last call. self.log() would alter the program's own metrics."""
+        self._logged, step = self._steps, self._steps - 1
+        if not (trainer.loggers and trainer.log_every_n_steps):
+            return
+        if (entry := self._figures.take(self._steps)) is None:
+            return
+        for logger in trainer.loggers:
+            logger.log_metrics(dict(entry.numbers), step=step)
+            if entry.spec:
+                figures.offer_spec(logger, functools.partial(_write_spec, logger, entry.spec, step))
+
+
 class Events:
     """The hooks of the Lightning callback that applies compress() or sync() to the trained model.
 
     It is a mixin, to be combined with Lightning's Callback class.
     """
+
+    _logging: _Logging | None = None
 
     def __init__(self, options: Options) -> None:
         """Stores the options. The model is set up only at the first training batch."""
@@ -32,7 +76,7 @@ class Events:
 
     def __getstate__(self) -> dict[str, Any]:
         """Returns the attributes to pickle, without the attached models and the loaded states."""
-        return {**vars(self), "_parts": None, "_loaded": None}
+        return {**vars(self), "_parts": None, "_loaded": None, "_logging": None}
 
     def _policy(self) -> Policy:
         """Returns the policy for its models. The launcher's callback has another."""
@@ -66,7 +110,7 @@ class Events:
 
         A model that has it from an earlier fit() keeps it, and then only gets the new optimizers.
         """
-        self._parts, self._is_due = None, True
+        self._parts, self._logging, self._is_due = None, None, True
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Applies compress() or sync() at the first batch, and restores a checkpoint's state.
@@ -84,6 +128,7 @@ class Events:
             firsts = [state for of_model in loaded.values() for state in of_model[:1]]
             checkpoints.note_resume(wrapped_in(trainer.strategy.model).values(), firsts)
         self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._policy())
+        self._logging = _Logging(trainer, self._parts)
         for index, attachment in enumerate(self._parts.attachments):
             if loaded is None:
                 return
@@ -93,6 +138,11 @@ class Events:
                 attachment.load(states)
             else:
                 attachment.resume_without("the checkpoint has no Tersum state")
+
+    def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
+        """Gives this rank's bytes, waiting and noise to the loggers, every log_every_n_steps."""
+        if self._logging is not None:
+            self._logging.end_batch(trainer)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Gathers all ranks' Tersum states into rank 0's `checkpoint`, which Lightning writes.
@@ -111,7 +161,10 @@ class Events:
         """Stops looking for sharded models, and gives all ranks the same final weights.
 
         For that it applies pending optimizer steps, or averages under sync(). It is collective.
+        The loggers get the figures of the remaining steps.
         """
+        if self._logging is not None:
+            self._logging.log(trainer)
         if self._parts is not None:
             self._parts.stop_watching()
             self._parts.finish()

@@ -21,7 +21,8 @@ from .attachment import Attachment, attachment_of
 from .kinds import KINDS, kind_of
 from .optimizer_state import optimizers_of
 from .policy import Options, Policy
-from .states import Event
+from .records import record_of
+from .states import Event, State
 
 
 def _refuse_unwrapped(model: Any, frozen: list[str]) -> None:
@@ -164,6 +165,15 @@ class Parts:
             if (part := reference()) is not None:  # The launcher may have decided anew.
                 self._made[reference] = attachment_of(part)
         return [one for one in self._made.values() if one is not None and not one.is_closed]
+
+    @property
+    def holders(self) -> list[Attachment | Gatherer]:
+        """Those Attachments, and the Gatherers of the parts of which Tersum has only the weights."""
+        parts = [part for reference in self._made if (part := reference()) is not None]
+        gatherers = [
+            gatherer_of(one) for one in parts if record_of(one).state is State.ONLY_WEIGHTS
+        ]
+        return [*self.attachments, *filter(None, gatherers)]
 
     def statistics(self) -> dict[str, int]:
         """Returns the first Attachment's counters, with those of bytes summed over all models.
