@@ -13,6 +13,11 @@ from .kept import Options
 _say_once = functools.cache(_output.write)
 
 
+def is_named_after_muon(kind: type) -> bool:
+    """Returns whether a class or one of its bases is. Muon has many implementations."""
+    return any("muon" in base.__name__.lower() for base in kind.__mro__)
+
+
 def rules_for(names: Sequence[str], compressor: str, rules: str) -> tuple[str, str]:
     """Returns the rules that apply if Muon takes the gradients `names`, and a line for the user.
 

@@ -13,13 +13,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .. import _optimizers
+from .._exchange.muon import is_named_after_muon
 
 _other_references: list[int] = []  # to each class of Muon, after the last search
 
 
 def is_muon(optimizer: Any) -> bool:
     """Returns whether the class of an optimizer, or one of its bases, is named after Muon."""
-    return any("muon" in kind.__name__.lower() for kind in type(optimizer).__mro__)
+    return is_named_after_muon(type(optimizer))
 
 
 def matrices_of(optimizer: Any) -> list[Tensor]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Sequence
+import types
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -320,16 +321,30 @@ def choose_gpus(indices: Sequence[int]) -> None:
     jax.config.update("jax_cuda_visible_devices", ",".join(map(str, indices)))
 
 
+def _calls_of_optax() -> Iterator[types.FrameType]:
+    """Yields the frames of optax's functions on the call stack, from the innermost."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").startswith("optax."):
+            yield frame
+        frame = frame.f_back
+
+
+def states_of_callers() -> list[Any]:
+    """Returns the states of the enclosing transformations, such as optax.chain().
+
+    Those give each member only its own state, so the others are read from the call stack.
+    """
+    return [frame.f_locals.get("state") for frame in _calls_of_optax()]
+
+
 def steps_skipped_by_caller() -> Any | None:
     """Returns the count of skipped steps of an enclosing optax.apply_if_finite(), or None.
 
     That wrapper decides from this rank's gradients whether the caller runs, and does not tell it,
     so the count is read from the call stack.
     """
-    frame = inspect.currentframe()
-    while frame is not None:
-        is_optax = frame.f_globals.get("__name__", "").startswith("optax.")
-        if is_optax and frame.f_code.co_qualname == "apply_if_finite.<locals>.update":
+    for frame in _calls_of_optax():
+        if frame.f_code.co_qualname == "apply_if_finite.<locals>.update":
             return getattr(frame.f_locals.get("state"), "total_notfinite", None)
-        frame = frame.f_back
     return None

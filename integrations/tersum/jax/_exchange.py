@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .._communicator import Communicator
+from .._exchange import muon
 from .._exchange.checkpoint import about
 from .._exchange.kept import KeptExchange, Options, Planned
 from .._exchange.layouts import planned_shape
@@ -55,7 +56,9 @@ class Exchange:
         """
         self.world, self.leaves, self.on_device, self._kept = world, leaves, on_device, kept
         rules = "; ".join(f"{pattern}={spec}" for pattern, spec in choice.rules.items())
-        self._options = Options(choice.compressor or "", rules, momentum=choice.momentum or 0.0)
+        options = Options(choice.compressor or "", rules, momentum=choice.momentum or 0.0)
+        for_muon = [leaf.name for leaf in leaves if leaf.is_muons]
+        self._options = muon.options_for(for_muon, options, world.rank == 0)
         self._choose_plan(depths)
         momenta = kept.momenta()
         for leaf, applied in zip(leaves, momenta.values()):

@@ -12,12 +12,18 @@ import numpy as np
 from .._exchange.checkpoint import about
 from .._library import Error, InvalidArgument, Mismatch
 from .._xla.digests import call_if, digests_if
-from .._xla.private import HostCall, jax, steps_skipped_by_caller, wait_for_calls
+from .._xla.private import (
+    HostCall,
+    jax,
+    states_of_callers,
+    steps_skipped_by_caller,
+    wait_for_calls,
+)
 from .._xla.steps import StepCall
 from . import _job
 from ._averager import FIRST_STAMP, Averager, Saved
 from ._steps import Check, Handle, IsCheckDue, Step
-from ._trees import Flat, leaves_of
+from ._trees import Flat, leaves_of, with_muon
 
 if TYPE_CHECKING:
     import optax  # type: ignore[import-untyped]
@@ -75,7 +81,7 @@ class _Update:
                 stacklevel=1,
             )
         _job.world()  # so that a bad setting raises here, and not as an error of XLA
-        leaves, replicas = tuple(flat.leaves), flat.counterparts_in(params)
+        leaves, replicas = with_muon(flat.leaves, states_of_callers()), flat.counterparts_in(params)
         stamp = jax.numpy.asarray(state.stamp, np.uint32)
         first = [stamp, np.int32(0) if skipped is None else skipped]
         if replicas:  # XLA would copy all weights unless the step came after their digests.
@@ -103,6 +109,9 @@ def average_gradients(
     because it owns the residuals of error feedback. With those, an average also holds what earlier
     steps have kept back, and clipping it would discard a part of that. Remove a loss scale from the
     gradients before they get here, as flax's DynamicScale does.
+
+    If Muon is in the same optax.chain(), or in one around it, its matrices get 8 bits from the
+    presets with fewer.
 
     Leaves may be floats of 16 to 64 bits, complex numbers or None. Low-rank compressors see a leaf
     with more than two axes as the matrix that is closest to a square.
@@ -188,7 +197,7 @@ def _without_residuals(reason: str) -> dict[str, Any]:
     return {"exchanges": [_parts(b"")], "failure": np.frombuffer(reason.encode(), np.uint8)}
 
 
-def _state_of(handle: Handle, stamps: list[int], all_ranks: bool) -> dict[str, Any]:
+def _state_of(handle: Handle, opt_state: Any, stamps: list[int], all_ranks: bool) -> dict[str, Any]:
     """Implements state_dict()."""
     world, owner = _job.world(), handle.owner_of(stamps)
     exchanges, velocities = owner.save(stamps)
@@ -197,7 +206,7 @@ def _state_of(handle: Handle, stamps: list[int], all_ranks: bool) -> dict[str, A
     lines = ["state_dict(all_ranks=True)", f"the stamps {stamps}"]
     is_fresh = all_ranks and _job.agree(world, lines, [not exchanges])[0]
     if is_fresh and handle.first_leaves:
-        exchanges, velocities = owner.save_first(handle.first_leaves)
+        exchanges, velocities = owner.save_first(with_muon(handle.first_leaves, opt_state))
     own = exchanges[0] if exchanges and not is_loaded else b""
     gathered = _job.gather_arrays(world, own) if all_ranks else []
     if not (is_fresh or is_loaded or all(map(len, gathered))):
@@ -234,7 +243,7 @@ def state_dict(
     if not stamps:
         raise InvalidArgument("opt_state has no AverageState: pass the state of the optimizer")
     try:
-        return _state_of(handle, stamps, all_ranks)
+        return _state_of(handle, opt_state, stamps, all_ranks)
     except (InvalidArgument, Mismatch):
         raise
     except (Error, MemoryError) as error:

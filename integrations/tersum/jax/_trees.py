@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from .._exchange.muon import is_named_after_muon
 from .._library import DTYPES, InvalidArgument
 from .._xla.private import jax
 
@@ -19,9 +20,11 @@ class Leaf(NamedTuple):
     name: str
     shape: tuple[int, ...]
     dtype: str
+    is_muons: bool = False  # It is a gradient, and Muon takes it.
 
     def __str__(self) -> str:
-        return f"the leaf '{self.name}' of {self.dtype}{list(self.shape)}"
+        taker = " for Muon" * self.is_muons
+        return f"the leaf '{self.name}' of {self.dtype}{list(self.shape)}{taker}"
 
 
 def _names(paths: Sequence[Any]) -> list[str]:
@@ -68,6 +71,24 @@ def leaves_of(tree: Any) -> list[Leaf]:
     found: list[Leaf] = []
     jax.eval_shape(lambda traced: found.extend(Flat(traced).leaves), tree)
     return found
+
+
+def with_muon(leaves: Sequence[Leaf], state: Any) -> tuple[Leaf, ...]:
+    """Returns the leaves, and marks the matrices for which a Muon in an optax state has a moment.
+
+    Muon is known by the name of its state's class. It keeps nothing for the leaves that it leaves
+    to Adam.
+    """
+
+    def is_muon(node: Any) -> bool:
+        return is_named_after_muon(type(node))
+
+    names: set[str] = set()
+    for muon in filter(is_muon, jax.tree.leaves(state, is_leaf=is_muon)):
+        pairs = jax.tree_util.tree_flatten_with_path(muon)[0]
+        # A path begins with the field of the state, and goes on as in the parameters.
+        names.update(*(_names([path[1:]]) for path, moment in pairs if np.ndim(moment) > 1))
+    return tuple(one._replace(is_muons=one.name in names and len(one.shape) > 1) for one in leaves)
 
 
 class Flat:

@@ -20,6 +20,7 @@ from keras_support import (
     flat,
     keras,
     make_model,
+    only_new_keras,
     only_tf_keras,
     trained_alone,
 )
@@ -362,3 +363,35 @@ def test_a_traced_step_works_in_the_next_job():
     hvd.shutdown()
     hvd.init()
     assert step().numpy().tolist() == [0.5] * 4
+
+
+def bytes_of_steps(spec, kind, mode=lambda f: f, is_built=False):
+    """Returns the bytes of each of three steps with a tape and a plain optimizer."""
+    model, optimizer, compression = make_model(), kind(), hvd.Compression.spec(spec)
+    variables, sent = model.trainable_variables, []
+    if is_built:
+        optimizer.build(variables)
+
+    @mode
+    def step(x, y):
+        gradients = gradients_of(lambda: loss_of(model, x, y), variables, compression=compression)
+        optimizer.apply(gradients, variables)
+
+    counted = hvd.DistributedGradientTape(tf.GradientTape(), compression=compression)
+    for _ in range(3):
+        before = counted.statistics()["sent_bytes"]
+        step(*data(RANK))
+        sent.append(counted.statistics()["sent_bytes"] - before)
+    assert_same_on_all_ranks(flat(model))
+    return sent
+
+
+@only_new_keras
+def test_a_tape_sends_8_bits_for_a_muon_that_any_rank_has_built():
+    muon = keras.optimizers.Muon
+    wide, narrow = (bytes_of_steps(spec, muon)[0] for spec in ("preset:muon", "lean:bits=4"))
+    assert wide > narrow
+    assert bytes_of_steps("preset:lean", muon) == [narrow, wide, wide]
+    assert bytes_of_steps("preset:lean", muon, is_built=RANK == 1) == [wide] * 3
+    assert bytes_of_steps("preset:lean", muon, tf.function) == [wide] * 3
+    assert bytes_of_steps("preset:lean", SGD) == [narrow] * 3  # The models before are gone.

@@ -29,7 +29,7 @@ from .checkpoints import Saved
 from .early import EarlyStart
 from .options import Options
 from .replicas import Replicas
-from .sources import Dense, Source, memory_of
+from .sources import Dense, Source, is_matrix, memory_of
 from .vote import Vote
 
 _DTYPE_NAMES = {code: name for name, code in DTYPES.items()}
@@ -45,6 +45,7 @@ class Part:
         # The names under which a checkpoint has put variables into the exchange, until their step.
         self.reserved: weakref.WeakKeyDictionary[Source, str] = weakref.WeakKeyDictionary()
         self.places: dict[str, int] = {}  # the exchange's index of each name
+        self.for_muon: set[str] = set()  # the names of the matrices that Muon takes
         self.works: list[Work] = []  # of the present step
         self.failure = ""  # why the residuals are gone
         self._plan, self._holds_step = weakref.proxy(plan), False
@@ -57,6 +58,7 @@ class Part:
         self.exchange.close()
         self.names.clear()
         self.reserved.clear()
+        self.for_muon.clear()
         self.works = []
 
     @property
@@ -168,6 +170,14 @@ class Plan:
         """Returns whether one of its exchanges has a variable."""
         return any(source in part.names for part in self.parts)
 
+    def new_for_muon(self, vote: Vote) -> dict[Part, set[str]]:
+        """Returns by part the names of the matrices that a rank has given to Muon since the plan."""
+        found = {
+            part: {part.names[one] for one in vote.for_muon if one in part.names} - part.for_muon
+            for part in self.parts
+        }
+        return {part: names for part, names in found.items() if names and vote.has_all_ranks}
+
     @property
     def has_state(self) -> bool:
         """Whether it has residuals, or has lost them."""
@@ -188,6 +198,9 @@ class Plan:
         if vote.has_loaded and vote.has_all_ranks:
             self._resume(sources)
         self._include(wanted)
+        for part, names in self.new_for_muon(vote).items():
+            part.for_muon |= names
+            self._replan(part, part.exchange.gradients)
 
     def _include(self, sources: Sequence[Source]) -> None:
         """Adds the variables that are missing, and keeps the residuals."""
@@ -248,7 +261,9 @@ class Plan:
         options, momentum = self._options, self._options.momentum
         rules = "*=fp16" if options.compression is FP16Compressor and options.spec else ""
         chosen = kept.Options(options.spec or "", rules, momentum=momentum or 0.0, fetchable=True)
-        for_muon = [g.name for g in planned if options.has_muon and len(g.shape) in (2, 3)]
+        matrices = [one.name for one in planned if is_matrix(one.shape)]
+        for_muon = [name for name in matrices if options.has_muon or name in part.for_muon]
+        part.for_muon = set(for_muon)
         planned = [one._replace(undoes_momentum=bool(momentum)) for one in planned]
         self._create(part, planned, chosen, for_muon)
         for applied in set(part.exchange.momenta().values()) - {0}:

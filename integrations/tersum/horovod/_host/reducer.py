@@ -343,6 +343,7 @@ class Reducer:
         """Gives the plan a place for `wanted`, and reduces the variables with these indices."""
         plan = self.plan
         is_current = vote.has_same_plan and not (vote.has_loaded and vote.has_all_ranks)
+        is_current = is_current and not plan.new_for_muon(vote)
         fits = is_current and all(map(plan.holds, wanted)) and vote.early <= {*planned.values()}
         is_fixed = plan.early.fixed() is not None
         if not vote.has_same_plan:  # as when one rank has loaded its model again

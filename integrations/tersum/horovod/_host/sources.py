@@ -7,7 +7,7 @@ import collections
 import re
 import weakref
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -93,6 +93,7 @@ class Source:
         self.lacks_residuals = False  # It was loaded from a format that has none.
         self.may_differ = False  # whether a broadcast callback leaves it to each rank
         self.broadcast_among: set[int] | None = set()  # the ranks of its last one; None for all
+        self.is_muons = False  # A Muon of this rank has been built for it.
         self.reductions = 0  # how often a Reducer has been given its gradient
 
     @property
@@ -104,6 +105,17 @@ class Source:
         """Describes its gradient for an exchange."""
         kind = planned_shape(self.shape), type_code(self.type_name)
         return Planned(name, *kind, self.position, self.on_device)
+
+
+def is_matrix(planned: Sequence[int]) -> bool:
+    """Returns whether a Muon of Keras may orthogonalise a gradient with this planned shape."""
+    return len(planned) in (2, 3)
+
+
+def note_muon(variables: Iterable[Any]) -> None:
+    """Notes that a Muon has been built for these variables, which a tape cannot see."""
+    for source in map(source_of, variables):
+        source.is_muons = is_matrix(planned_shape(source.shape))
 
 
 def described(value: Any, is_variable: bool) -> Source:

@@ -20,7 +20,7 @@ from .sources import Gradient, Source, Sparse, kind_of
 # The columns of a variable. The first four hold 1 + the last rank to which they apply, or 0.
 # A number that is sent with both signs is equal on all ranks if its maxima add up to 0.
 _DENSE, _SPARSE, _NEEDS_NONE, _NEEDS_SPARSE = range(4)
-_CHECKSUM, _MINUS_CHECKSUM, _EARLY, _EXPECTED = range(4, 8)
+_CHECKSUM, _MINUS_CHECKSUM, _EARLY, _EXPECTED, _MUON = range(4, 9)
 _NO_CHECKSUM = 1 << 56
 
 
@@ -73,6 +73,7 @@ class Vote:
         own, rows = options.process_set.rank(), []
         for index, (source, gradient, checksum) in enumerate(zip(sources, gradients, checksums)):
             row = [0, 0, 0, 0, _NO_CHECKSUM, 0, source in ballot.early.sources, source.is_expected]
+            row.append(source.is_muons)
             if gradient is not None:
                 row[_SPARSE if kind_of(gradient) is Sparse else _DENSE] = own + 1
             if fixed_kinds is not None and fixed_kinds[index] is not np.ndarray:
@@ -87,7 +88,7 @@ class Vote:
         header += ballot.wants_check, ballot.early.rollbacks, ballot.early.absences
         of_ranks = np.zeros((2, len(self._ranks)), np.int64)
         of_ranks[:, own] = 1 + digest(repr(names)), ballot.early.opening
-        table = np.array(rows, np.int64).reshape(len(rows), 8)
+        table = np.array(rows, np.int64).reshape(len(rows), 9)
         arrays = [np.array(header, np.int64), of_ranks, table, ballot.flags]
         remark = _remark(options, sources, gradients)
         self._finish = calls.start_allreduce(arrays, Max, options.process_set, name, remark=remark)
@@ -112,6 +113,7 @@ class Vote:
         self.openings: set[int] = set(openings.tolist())
         self.early: set[int] = set(np.flatnonzero(table[:, _EARLY]).tolist())
         self.expected: set[int] = set(np.flatnonzero(table[:, _EXPECTED]).tolist())
+        self.for_muon = [self._sources[index] for index in np.flatnonzero(table[:, _MUON])]
         if has_same_names:
             self._check_order(orders.tolist())
         self._check_kinds()

@@ -14,6 +14,8 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from tersum._exchange.muon import is_named_after_muon
+
 from .._bridges import without_autograph
 from .._host.options import Options
 from .._host.plan import Plan
@@ -51,8 +53,7 @@ def new_reducer(optimizer: Any, options: Options) -> Reducer:
 
 def has_muon(optimizer: Any) -> bool:
     """Returns whether an optimizer, or the one in a LossScaleOptimizer, is named after Muon."""
-    kinds = type(getattr(optimizer, "inner_optimizer", optimizer)).__mro__
-    return any("muon" in kind.__name__.lower() for kind in kinds)
+    return is_named_after_muon(type(getattr(optimizer, "inner_optimizer", optimizer)))
 
 
 def reducer_of(optimizer: Any) -> Reducer:

@@ -1,14 +1,16 @@
-"""Patches Keras's Model, LossScaleOptimizer and files, which offer no hooks. These are all patches.
+"""Patches Keras's Model, optimizers and files, which offer no hooks. These are all patches.
 
 compile() would choose XLA, which cannot call the host. And it puts a LossScaleOptimizer around a
 distributed optimizer, where each rank would decide by its own gradients whether to skip a step.
 make_train_function() would train with a plain optimizer, or with a replaced one, in silence.
 Saving and loading would drop the residuals, the distributed optimizer and SyncBatchNormalization.
+An optimizer's build() is the only place where a tape can learn which variables Muon takes.
 """
 
 from __future__ import annotations
 
 import functools
+import gc
 import importlib
 import inspect
 import warnings
@@ -17,9 +19,11 @@ from collections.abc import Callable
 from typing import Any
 
 from tersum import _output
+from tersum._exchange.muon import is_named_after_muon
 
 from .. import _job
 from .._bridges import LOSS_SCALE, XLA_REFUSAL, without_autograph
+from .._host.sources import note_muon
 from . import _files
 from ._backend import loaded, package_of
 from ._distributed import Distributed, distribute, has_distributed_part, note_use, reducer_of
@@ -143,6 +147,23 @@ def _loss_scaled(loss: Any, arguments: dict[str, Any]) -> None:
         setattr(loss, LOSS_SCALE, scaler.dynamic_scale if scaler.built else scaler.initial_scale)
 
 
+def _optimizer_built(optimizer: Any) -> None:
+    if is_named_after_muon(type(optimizer)):
+        note_muon(getattr(optimizer, "_trainable_variables", ()))
+
+
+def _follow_muons(base: type) -> None:
+    """Notes the variables of each Muon of Keras 3 that is built, or has been built already."""
+    _after(base, "build", lambda _, arguments: _optimizer_built(arguments["self"]))
+    kinds = [base]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    muons = list(filter(is_named_after_muon, kinds))
+    for one in gc.get_referrers(*muons) if muons else ():  # Every object refers to its class.
+        if type(one) in muons:
+            _optimizer_built(one)
+
+
 def _save_plain_classes(library: Any) -> None:
     """Makes Keras describe a distributed optimizer by its plain class."""
     original = library.serialize_with_public_class
@@ -227,6 +248,8 @@ def _patch(package: Any) -> None:
     scaler = package.mixed_precision.LossScaleOptimizer
     is_keras_3 = hasattr(scaler, "scale_loss")
     _patch_files(package, is_keras_3)
+    if is_keras_3:
+        _follow_muons(package.optimizers.Optimizer)
     for kind in [scaler] if is_keras_3 else scaler.__subclasses__():
         _after(kind, "__init__", _scaler_made)
         _after(kind, "scale_loss" if is_keras_3 else "get_scaled_loss", _loss_scaled)

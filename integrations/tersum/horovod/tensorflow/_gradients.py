@@ -141,7 +141,8 @@ def DistributedGradientTape(
     those of horovod.keras.DistributedOptimizer(), but `op` may be any reduction.
 
     The tape knows a loss scale only if its target is the very result of scale_loss() or
-    get_scaled_loss(). It refuses compressors that apply momentum.
+    get_scaled_loss(). It refuses compressors that apply momentum. A preset sends 8 bits for the
+    matrices of a Muon of Keras 3 once that is built, as by its first step.
 
     A DistributedOptimizer does not send the tape's results again. Up to 16 of them may wait for
     each variable. With Average, any gradient counts as one that is bitwise identical on all ranks,
