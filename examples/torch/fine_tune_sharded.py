@@ -1,10 +1,13 @@
-"""Fine-tunes a language model under fully_shard(), in bf16, on Python's language reference.
+"""Fine-tunes a language model under fully_shard(), in bf16, on your text.
 
 The program knows nothing of Tersum. Start it on each host, once as it is and once with the
 variable, and compare what it prints:
 
     [TERSUM_AUTO=preset:lean] torchrun --nnodes=2 --node_rank=0 --nproc_per_node=8 \\
-        --master_addr=10.0.0.1 fine_tune_sharded.py --model NAME --batch 4 --length 1024
+        --master_addr=10.0.0.1 fine_tune_sharded.py --model NAME --text FILE --output FOLDER
+
+Each host needs the same file. Without one, it trains on Python's language reference. The first host
+saves the model and its tokenizer, for from_pretrained().
 
 It needs PyTorch and transformers, and uses GPUs if there are any. Each rank loads the whole model
 into host memory before it is sharded.
@@ -13,6 +16,7 @@ into host memory before it is sharded.
 from __future__ import annotations
 
 import argparse
+import codecs
 import contextlib
 import json
 import os
@@ -41,21 +45,63 @@ class InFloat32(torch.overrides.TorchFunctionMode):
         return result.float() if func is functional.embedding else result
 
 
-def load(name: str) -> tuple[Any, torch.Tensor]:
-    """Returns the model, and the tokens of the text, in which repeated paragraphs count once."""
-    text = "\n\n".join(pydoc_data.topics.topics.values())
-    text = "\n".join(dict.fromkeys(" ".join(part.split()) for part in text.split("\n\n")))
+def read_text(file: Path | None) -> str:
+    """Returns a file's text, or Python's reference, in which repeated paragraphs count once."""
+    if file is None:
+        text = "\n\n".join(pydoc_data.topics.topics.values())
+        return "\n".join(dict.fromkeys(" ".join(part.split()) for part in text.split("\n\n")))
+    try:
+        data = file.read_bytes()
+        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return data.decode("utf-16" if is_wide else "utf-8-sig").replace("\r\n", "\n")
+    except OSError as error:
+        raise SystemExit(f"Cannot read {file}: {error.strerror}. Each host needs it.") from None
+    except UnicodeError:
+        raise SystemExit(f"{file} is not plain text in UTF-8: convert it first.") from None
+
+
+def load(name: str) -> Any:
+    """Returns the whole model, in host memory."""
     torch.manual_seed(0)
     if name == "random":  # It has the shape of pythia-14m, and takes each byte for a token.
         shape = {"hidden_size": 128, "intermediate_size": 512, "num_attention_heads": 4}
         config = transformers.AutoConfig.for_model(
             "gpt_neox", vocab_size=50304, num_hidden_layers=6, **shape
         )
-        model = transformers.AutoModelForCausalLM.from_config(config)
-        return model, torch.tensor(list(text.encode()))
-    model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
-    return model, torch.tensor(tokenizer(text, verbose=False)["input_ids"])
+        return transformers.AutoModelForCausalLM.from_config(config)
+    return transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+
+
+def split(tokens: list[int], length: int, batch: int, ranks: int) -> tuple[torch.Tensor, ...]:
+    """Returns held-out samples and those for training. It holds out about a tenth at most."""
+    if len(tokens) < (least := (batch + 1) * ranks * length):
+        raise SystemExit(
+            f"The text is too short: it has {len(tokens):,} tokens, and {ranks} ranks need "
+            f"{least:,}. Give a longer one, or a smaller --length or --batch."
+        )
+    samples = torch.tensor(tokens).unfold(0, length, length)
+    samples = samples[torch.randperm(len(samples), generator=torch.Generator().manual_seed(0))]
+    count = max(1, min(1024 // length, len(samples) // (10 * ranks))) * ranks
+    return samples[:count], samples[count:]
+
+
+@torch.no_grad()
+def save(model: Any, tokenizer: Any, name: str, folder: Path) -> None:
+    """Gathers one parameter at a time into a plain model on rank 0, which saves it. Collective.
+
+    That model ties its weights as the original does, and has nothing of FSDP.
+    """
+    plain = load(name) if dist.get_rank() == 0 else None
+    model.reshard()  # An evaluation leaves weights gathered, in bf16.
+    for key, parameter in model.named_parameters():
+        whole = parameter.full_tensor()
+        if plain is not None:
+            plain.get_parameter(key).copy_(whole)
+    if plain is not None:
+        plain.save_pretrained(folder)
+        if tokenizer is not None:
+            tokenizer.save_pretrained(folder)
+    say(f"saved the model in {folder}")
 
 
 def shard(model: Any, device: torch.device) -> int:
@@ -139,6 +185,8 @@ def parse() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--model", default="EleutherAI/pythia-14m", help="a name, a folder, or `random`")
+    add("--text", type=Path, help="a file of plain text")
+    add("--output", type=Path, help="a folder for the model; with --text, `fine-tuned` by default")
     add("--steps", type=int, default=12)
     add("--batch", type=int, default=2, help="samples of a rank in a step")
     add("--length", type=int, default=64, help="tokens of a sample")
@@ -147,26 +195,30 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if min(options.steps, options.batch, options.length - 1) < 1:
         parser.error("--steps and --batch must be at least 1, and --length at least 2")
+    if options.text and not options.output:
+        options.output = Path("fine-tuned")
     return options
 
 
 def main() -> None:
     """Prints each step, and then the held-out loss and what a step has cost."""
     options, device = parse(), torch.device("cpu")
+    text = read_text(options.text)
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     transformers.logging.disable_progress_bar()
-    model, tokens = load(options.model)
+    tokenizer = None
+    if options.model != "random":
+        tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
+    tokens = list(text.encode()) if tokenizer is None else tokenizer.encode(text, verbose=False)
+    samples = split(tokens, options.length, options.batch, dist.get_world_size())
+    held_out, training = (one.to(device) for one in samples)
+    if options.output and dist.get_rank() == 0:  # A bad path must fail before the training.
+        options.output.mkdir(parents=True, exist_ok=True)
+    model = load(options.model)
     in_blocks = shard(model, device)
-
-    samples = tokens.unfold(0, options.length, options.length).to(device)
-    samples = samples[torch.randperm(len(samples), generator=torch.Generator().manual_seed(0))]
-    count = max(1, 1024 // options.length) * dist.get_world_size()
-    if count >= len(samples):
-        raise SystemExit("The text is too short for so many ranks: choose a smaller --length.")
-    held_out, training = samples[:count], samples[count:]
 
     before = held_out_loss(model, held_out)
     steps = train(model, training, options)
@@ -182,6 +234,8 @@ def main() -> None:
         sizes = {"parameters": model.num_parameters(), "in_blocks": in_blocks}
         result = {**sizes, "before": before, "after": after, "steps": steps}
         options.json.write_text(json.dumps(result), encoding="utf-8")
+    if options.output:
+        save(model, tokenizer, options.model, options.output)
     dist.destroy_process_group()
 
 

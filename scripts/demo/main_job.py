@@ -8,6 +8,7 @@ status is 1 if a run fails, if Tersum has left the job alone, or if the losses d
 
 from __future__ import annotations
 
+import argparse
 import os
 import signal
 import subprocess
@@ -24,26 +25,30 @@ ROOT = Path(__file__).absolute().parents[2]
 EXAMPLE = ROOT / "examples/torch/fine_tune_sharded.py"
 MODEL = "EleutherAI/pythia-14m"
 QUIET_SECONDS = 10
-# It prints the model's folder. A complete copy in the cache needs no network.
+# It loads the model, and so fills the cache. A folder or a complete copy there needs no network.
 FETCH = """
-import signal, sys
-from pathlib import Path
-from huggingface_hub import model_info, snapshot_download
+import os, signal, sys
+from huggingface_hub import model_info
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
-files = ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
+sys.excepthook = lambda _, error, __: print(" ".join(str(error).split()))
+
+def load(**options):
+    AutoModelForCausalLM.from_pretrained(sys.argv[1], **options)
+    tokenizer = AutoTokenizer.from_pretrained(sys.argv[1], **options)
+    if not tokenizer.encode("a", add_special_tokens=False):
+        raise OSError("It has no tokenizer.")
+
 try:
-    folder = snapshot_download(sys.argv[1], allow_patterns=files, local_files_only=True)
-    for name in files:
-        Path(folder, name).stat()
-except OSError:
+    load(local_files_only=True)
+except (OSError, ValueError):
+    if os.path.isdir(sys.argv[1]):
+        raise
     signal.signal(signal.SIGALRM, lambda *_: sys.exit("The hub has not answered within 30 s."))
     signal.alarm(30)  # Only the downloads have a time limit of their own.
     model_info(sys.argv[1])
     signal.alarm(0)
-    folder = snapshot_download(sys.argv[1], allow_patterns=files)
-for name in files:
-    Path(folder, name).stat()
-print(folder)
+    load()
 """
 
 
@@ -113,14 +118,20 @@ def last_line_of(output: str) -> str:
     return output.strip().rpartition("\n")[2]
 
 
-def fetch_model() -> str | None:
-    """Returns the model's folder, or None without a hub. The emulated hosts cannot reach one."""
-    print(f"== Fetching {MODEL} (30 MB), unless it is in the cache", flush=True)
+def fetch_model(wanted: str | None) -> str | None:
+    """Returns the name of a model that loads without a hub, which the emulated hosts cannot reach.
+
+    It exits if the `wanted` model is not to be had, and returns None if the default one is not.
+    """
+    name = wanted or MODEL
+    print(f"== Fetching {wanted or f'{MODEL} (30 MB)'}, unless it is on this machine", flush=True)
     limits = {"HF_HUB_ETAG_TIMEOUT": "20", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
-    command = [sys.executable, "-c", FETCH, MODEL]
+    command = [sys.executable, "-c", FETCH, name]
     status, output = follow(command, {**os.environ, **limits}, is_shown=False)
     if status == 0:
-        return last_line_of(output)
+        return name
+    if wanted:
+        sys.exit(f"demo.sh: cannot load the language model {wanted}: {last_line_of(output)[:400]}")
     print(f"   {last_line_of(output)[:200]}")
     print("The model hub cannot be reached, so the model has the same shape, but random weights.")
     return None
@@ -173,9 +184,15 @@ def fine_tune(
 
 def main(build: Path, folder: Path, options: Sequence[str]) -> int:
     """Makes both runs, prints the table, and draws the picture."""
-    model, link = fetch_model(), choose_link()
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--model")
+    parser.add_argument("--text")
+    own, options = parser.parse_known_args(options)
+    model, link = fetch_model(own.model), choose_link()
     variables = environment(build, link)
     program = [str(EXAMPLE), "--model", model or "random", *options]
+    if own.text:  # The compressed run's model replaces that of the plain run.
+        program += [f"--text={own.text}", f"--output={folder / 'model'}"]
     plain, _ = fine_tune(
         link.baseline, link, [*link.launcher, *program], variables, folder / "plain.json"
     )
@@ -184,11 +201,13 @@ def main(build: Path, folder: Path, options: Sequence[str]) -> int:
         "TERSUM_AUTO=preset:lean", link, program, variables, folder / "compressed.json"
     )
 
-    weights = MODEL if model else "a model with random weights"
+    weights = model or "a model with random weights"
     job = f"{weights}, sharded over two emulated hosts at {link.mbit} Mbit/s, on CPUs"
     print(f"\n== {job}\n\n{table(plain, compressed, link.mbit)}\n")
     picture(plain, compressed, job, folder / "result.svg")
     print(f"The same as a picture: {os.path.relpath(folder / 'result.svg')}")
+    if own.text:
+        print(f"The compressed run's model: {os.path.relpath(folder / 'model')}")
     print(f"The script, which runs on your cluster too: {os.path.relpath(EXAMPLE)}")
     found = faults(plain, compressed, output)
     for fault in found:

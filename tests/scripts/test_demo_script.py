@@ -49,6 +49,60 @@ def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces
     assert "TERSUM_AUTO=preset:lean" in (tmp_path / "result.svg").read_text()
 
 
+def test_a_text_reaches_both_runs_and_the_model_is_saved(tmp_path):
+    pytest.importorskip("transformers")
+    (text := tmp_path / "my text.txt").write_text("A short line.\r\n" * 40, "utf-8-sig")
+    variables = {**os.environ, "HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "hub")}
+    command = [sys.executable, "-B", ROOT / "scripts/demo/main_job.py"]
+    command += [os.environ["BUILD_UNDER_TEST"], tmp_path, "--steps=1", f"--text={text}"]
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0 and done.stdout.count("saved the model") == 2, done.stdout
+    assert (tmp_path / "model/model.safetensors").exists()
+    done = subprocess.run([*command, "--model=no/such"], env=variables, capture_output=True)
+    assert done.returncode == 1 and b"cannot load the language model no/such" in done.stderr
+
+
+def demo_in(folder, *words):
+    """Runs a copy of demo.sh, whose Python only prints its arguments."""
+    (folder / "scripts/common").mkdir(parents=True)
+    shutil.copy(ROOT / "scripts/demo.sh", folder / "scripts")
+    (folder / "scripts/setup.sh").symlink_to(shutil.which("true"))
+    (folder / "python").write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
+    (folder / "python").chmod(0o755)
+    (folder / "scripts/common/prepare.sh").write_text(
+        "python=./python; install_python() { :; }; build() { :; }"
+    )
+    (folder / "home/a model").mkdir(parents=True)
+    (folder / "home/my $text*.txt").touch()
+    command = ["../scripts/demo.sh", *words]
+    return subprocess.run(command, cwd=folder / "home", capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(("model", "is_folder"), [("a model", True), ("some/name", False)])
+def test_paths_are_those_of_the_callers_folder(tmp_path, model, is_folder):
+    done = demo_in(tmp_path, "--text", "my $text*.txt", f"--model={model}", "--steps", "3")
+    assert done.stdout.splitlines()[-3:] == [
+        f"--text={tmp_path}/home/my $text*.txt",
+        f"--model={tmp_path / 'home' / model if is_folder else model}",
+        "--steps=3",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("--text missing", "cannot read the file missing"),
+        ("--model", "--model needs a value"),
+        ("--steps 0", "from 1 on"),
+        ("--modle x", "unknown option --modle"),
+        ("--steps 2 fp16", "fp16 is no option"),
+    ],
+)
+def test_a_bad_option_is_refused_before_the_build(tmp_path, words, reason):
+    done = demo_in(tmp_path, *words.split())
+    assert done.returncode == 2 and reason in done.stderr and not done.stdout
+
+
 def test_the_table_has_medians_and_the_bytes_of_a_ring(tmp_path):
     steps = [{"seconds": one, "bytes": 2e6 * one, "loss": 3.0} for one in (90.0, 6.0, 4.0)]
     sizes = {"parameters": 10_000_000, "in_blocks": 5_000_000}
