@@ -115,9 +115,9 @@ class _Logging(TrainerCallback):
         return TrainerCallback, ()
 
     def install(self) -> None:
-        """Takes the place of any that a failed training has left. The Trainer is iterating."""
+        """Becomes the first callback, in place of any that a failed training has left."""
         others = [one for one in self._handler.callbacks if not isinstance(one, _Logging)]
-        self._handler.callbacks = [self, *others]
+        self._handler.callbacks = [self, *others]  # The Trainer is iterating over the old list.
 
     def on_log(self, args: Any, state: Any, control: Any, **named: Any) -> None:
         """Extends the entries with the training's loss, and those at its end.
@@ -165,6 +165,7 @@ class TersumCallback(TrainerCallback):
     """
 
     _is_from_launcher = False
+    _logging: _Logging | None = None  # It waits here until Tersum holds the model.
 
     def __init__(
         self,
@@ -190,7 +191,7 @@ class TersumCallback(TrainerCallback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Returns the attributes to copy or pickle, without those that belong to a training."""
-        state = {**vars(self), "_parts": None}
+        state = {**vars(self), "_parts": None, "_logging": None}
         state.pop("on_train_begin", None)  # The launcher guards that method anew.
         return state
 
@@ -235,9 +236,8 @@ class TersumCallback(TrainerCallback):
         if resumed:
             checkpoints.note_resume_from(resumed, wrapped_in(trainer.model_wrapped).values())
         self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._policy)
-        _Logging(
-            trainer.callback_handler, figures.Figures(self._parts, state.global_step)
-        ).install()
+        source = figures.Figures(self._parts, state.global_step)
+        self._logging = _Logging(trainer.callback_handler, source)
         for index, attachment in enumerate(self._parts.attachments):
             if self._policy.options.overlap and attachment.is_replicated and not args.max_grad_norm:
                 _skip_unlogged_norms(trainer)
@@ -248,6 +248,12 @@ class TersumCallback(TrainerCallback):
                     attachment.load(states)
                 elif not attachment.has_state:
                     attachment.set_step(state.global_step)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Begins to extend the Trainer's logs, unless TERSUM_AUTO leaves the model alone."""
+        if self._logging is not None and self._parts is not None and self._parts.holders:
+            self._logging.install()
+            self._logging = None
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Adds this rank's state, such as residuals, as a file to the Trainer's new checkpoint.
@@ -267,6 +273,7 @@ class TersumCallback(TrainerCallback):
         forward pass. With `sync` it averages the weights. Untrained sharded models that first run
         after this call keep their own all-gathers, so `weights` does not apply to them.
         """
+        self._logging = None
         if self._parts is not None:
             self._parts.stop_watching()
             self._parts.finish()

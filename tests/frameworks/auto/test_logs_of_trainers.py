@@ -6,7 +6,6 @@ import math
 import os
 import pickle
 import types
-from unittest import mock
 
 import lightning
 import pytest
@@ -209,8 +208,7 @@ def with_lightning(rank, folder, kind="ddp", adapter=None):
         use_distributed_sampler=False,
         **dict.fromkeys(["enable_checkpointing", "enable_progress_bar"], False),
     )
-    with mock.patch.object(Refuses, "save"):
-        trainer.fit(Lit(kind == "fsdp2"), torch.utils.data.DataLoader([batch(0)] * 10, None))
+    trainer.fit(Lit(kind == "fsdp2"), torch.utils.data.DataLoader([batch(0)] * 10, None))
     return list(trainer.logged_metrics)
 
 

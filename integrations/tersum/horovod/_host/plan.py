@@ -171,7 +171,7 @@ class Plan:
         return any(source in part.names for part in self.parts)
 
     def new_for_muon(self, vote: Vote) -> dict[Part, set[str]]:
-        """Returns by part the names of the matrices that a rank has given to Muon since the plan."""
+        """Returns by part the names of the matrices that any rank has newly given to Muon."""
         found = {
             part: {part.names[one] for one in vote.for_muon if one in part.names} - part.for_muon
             for part in self.parts

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ... import _settings, _waits
+from ... import _waits
 from ..._exchange.noise import noise_by_parameter
 from ..._output import Log
 from .. import _weights
@@ -50,7 +50,7 @@ def _spec_of(holder: Attachment | Gatherer) -> str:
     options = holder.options
     if options.sync:
         return str(options)
-    further = {"rules": options.choice.rules or _settings.variable("TERSUM_COMPRESSOR_RULES")}
+    further = {"rules": options.written_rules}
     if not holder.is_replicated:
         further["weights"] = _weights.spec_of(options.weights)
         further["accumulation"] = local.spec_of(options.accumulation)

@@ -20,7 +20,7 @@ _KEYS = rf"{KEY}\d*"
 
 
 def _logged_step(trainer: Any) -> int:
-    """Returns the step at which Lightning logs the present batch. A step may have several updates."""
+    """Returns the step at which Lightning logs this batch. A step may have several updates."""
     return int(getattr(trainer.fit_loop.epoch_loop, "_batches_that_stepped", trainer.global_step))
 
 

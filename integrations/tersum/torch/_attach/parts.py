@@ -168,7 +168,7 @@ class Parts:
 
     @property
     def holders(self) -> list[Attachment | Gatherer]:
-        """Those Attachments, and the Gatherers of the parts of which Tersum has only the weights."""
+        """Those Attachments, and the Gatherers of parts of which Tersum has only the weights."""
         parts = [part for reference in self._made if (part := reference()) is not None]
         gatherers = [
             gatherer_of(one) for one in parts if record_of(one).state is State.ONLY_WEIGHTS

@@ -142,6 +142,11 @@ class Options:
         return Choice.of(self.compressor, self.rules)
 
     @property
+    def written_rules(self) -> str:
+        """The rules that apply, which may be those of TERSUM_COMPRESSOR_RULES."""
+        return self.choice.rules or _value(RULES)
+
+    @property
     def is_dense(self) -> bool:
         """Whether gradients are exchanged uncompressed, without sync() or rules.
 
