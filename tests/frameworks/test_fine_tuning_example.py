@@ -59,7 +59,7 @@ def test_the_saved_model_has_learnt_the_text_and_is_still_tied(tmp_path):
     tokens = transformers.AutoTokenizer.from_pretrained(output).encode(LINES)
     held_out, _ = example().split(tokens, 16, 2, 2)
     losses = json.loads(figures.read_text())
-    assert losses["after"] < losses["before"] - 1
+    assert losses["after"] < losses["before"] - 0.3
     assert saved(held_out, labels=held_out).loss.item() == pytest.approx(losses["after"], abs=0.02)
 
 

@@ -390,8 +390,10 @@ def bytes_of_steps(spec, kind, mode=lambda f: f, is_built=False):
 def test_a_tape_sends_8_bits_for_a_muon_that_any_rank_has_built():
     muon = keras.optimizers.Muon
     wide, narrow = (bytes_of_steps(spec, muon)[0] for spec in ("preset:muon", "lean:bits=4"))
-    assert wide > narrow
+    assert wide > 1.2 * narrow
+    # The variables of earlier models are still in the tapes' plan, which shifts a few bytes.
+    wide, narrow = (pytest.approx(size, rel=0.03) for size in (wide, narrow))
     assert bytes_of_steps("preset:lean", muon) == [narrow, wide, wide]
     assert bytes_of_steps("preset:lean", muon, is_built=RANK == 1) == [wide] * 3
     assert bytes_of_steps("preset:lean", muon, tf.function) == [wide] * 3
-    assert bytes_of_steps("preset:lean", SGD) == [narrow] * 3  # The models before are gone.
+    assert bytes_of_steps("preset:lean", SGD) == [narrow] * 3
