@@ -113,7 +113,7 @@ class Vote:
         self.openings: set[int] = set(openings.tolist())
         self.early: set[int] = set(np.flatnonzero(table[:, _EARLY]).tolist())
         self.expected: set[int] = set(np.flatnonzero(table[:, _EXPECTED]).tolist())
-        self.for_muon = [self._sources[index] for index in np.flatnonzero(table[:, _MUON])]
+        self.for_muon = [one for one, row in zip(self._sources, self._rows) if row[_MUON]]
         if has_same_names:
             self._check_order(orders.tolist())
         self._check_kinds()
