@@ -36,8 +36,8 @@ OF_OTHERS = {
     *("_asdict", "_field_defaults", "_fields", "_make", "_replace"),  # named tuples
     *("_current_frames", "_getframe", "_run_module_as_main", "_signal"),  # sys, runpy and signal
     *("_is_accelerate_prepared", "_models", "_shared_state"),  # Accelerate
-    *("_should_accumulate", "_trainer"),  # Lightning
-    *("_get_grad_norm", "_get_output_dir"),  # Transformers
+    *("_batches_that_stepped", "_should_accumulate", "_trainer"),  # Lightning
+    *("_get_grad_norm", "_get_output_dir", "_wandb"),  # Transformers
     "_instances",  # tqdm
     *("_flatten", "_flatten_as_ptr"),  # safetensors
 }
