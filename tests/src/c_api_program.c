@@ -350,7 +350,7 @@ int c_wrong_arguments(void) {
   tersum_comm_t* comm = connect_alone();
   tersum_exchange_t* exchange = NULL;
   tersum_work_t* work = NULL;
-  tersum_gradient_t gradient = {NULL, 0, TERSUM_FLOAT32, 0, NULL, 0, 0, NULL, 0, 0};
+  tersum_gradient_t gradient = {NULL, 0, TERSUM_FLOAT32, 0, NULL, 0, 0, NULL, 0, 0, NULL, 0};
   float x = 1;
   CHECK(comm != NULL);
   FAILS(TERSUM_INVALID_ARGUMENT, "dtype 99",
@@ -417,7 +417,7 @@ int c_option_sizes(void) {
   tersum_comm_t* comm = connect_alone();
   tersum_exchange_options_t options = TERSUM_EXCHANGE_OPTIONS_INIT;
   tersum_exchange_t* exchange = NULL;
-  const tersum_gradient_t gradient = {"w", 1, TERSUM_FLOAT32, 0, NULL, 0, 0, NULL, 0, 0};
+  const tersum_gradient_t gradient = {"w", 1, TERSUM_FLOAT32, 0, NULL, 0, 0, NULL, 0, 0, NULL, 0};
   CHECK(comm != NULL);
   OK(tersum_barrier(comm, &call, NULL));
   call.size = sizeof(call) + 8;
