@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 import torch
 from hosts import Codec, Hosts
-from tasks import FineTuning, rate_factor
+from tasks import HELD_OUT_TOKENS, FineTuning, rate_factor
 
 SEEDS = (1, 2, 3)
 LEAST_KEPT = 0.98
@@ -59,18 +59,23 @@ class Trainings:
 
     @functools.cached_property
     def _task(self) -> FineTuning:
-        return FineTuning(self._options.model, self._options.length, self._options.device)
+        options = self._options
+        return FineTuning(options.model, options.length, options.device, options.held_out)
+
+    def _key(self, steps: int) -> dict[str, Any]:
+        """Returns what tells the runs of this task from those of others."""
+        named = {name: getattr(self._options, name) for name in ("model", "length", "held_out")}
+        return {**named, "steps": steps}
 
     def before(self) -> float:
         """Returns the held-out loss of the pretrained model."""
-        key = {"model": self._options.model, "length": self._options.length, "steps": 0}
+        key = self._key(0)
         known = self._look_up(key)
         return known or self._record(key, self._task.held_out_loss(self._task.model()))
 
     def after(self, setting: Setting, spec: str, rate: float, seed: int) -> float:
         """Returns the held-out loss at the end of a training."""
-        options = self._options
-        key = {"model": options.model, "length": options.length, "steps": options.steps}
+        key = self._key(self._options.steps)
         key |= {"rows": setting.hosts * setting.rows, "lora": setting.lora, "spec": spec}
         if spec != "none":  # dense training depends only on the whole batch
             key |= {"hosts": setting.hosts, "ddp": setting.ddp}
@@ -149,6 +154,7 @@ def main() -> None:
     add("--settings", default=",".join(SETTINGS), help="some of " + ",".join(SETTINGS))
     add("--steps", type=int, default=200)
     add("--length", type=int, default=32, help="tokens of a row")
+    add("--held-out", type=int, default=HELD_OUT_TOKENS, help="tokens for the loss")
     add("--rate", type=float, help="the learning rate of all methods, in place of a search")
     add("--runs", type=Path, default=Path("fine_tuning.jsonl"))
     add("--device", default="cpu", help="of the model; the codec always runs on the CPU")

@@ -41,7 +41,9 @@ class FineTuning:
     sees each row at most once.
     """
 
-    def __init__(self, name: str, length: int, device: str = "cpu") -> None:
+    def __init__(
+        self, name: str, length: int, device: str = "cpu", held_out_tokens: int = HELD_OUT_TOKENS
+    ) -> None:
         from transformers import AutoTokenizer
 
         tokenizer = AutoTokenizer.from_pretrained(name)
@@ -53,7 +55,7 @@ class FineTuning:
             return torch.tensor(tokens, device=device).unfold(0, length + 1, length)
 
         files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-        held_out, count = rows(files[::8]), HELD_OUT_TOKENS // length
+        held_out, count = rows(files[::8]), held_out_tokens // length
         self._held_out = held_out[:: len(held_out) // count][:count]
         self._training = rows([file for index, file in enumerate(files) if index % 8])
         self._name, self._device = name, device

@@ -139,7 +139,7 @@ TEST_F(KeptState, ADroppedMomentumReturnsToTheOptimizerAndTheResidualCountsOnce)
 }
 
 TEST(DroppedState, GivesWayToEightBitsOrToNoCompression) {
-  constexpr const char* kBytes = "qint:bits=8,block=512,rounding=stochastic";
+  constexpr const char* kBytes = "lean:bits=8";
   Model model{gradient("a", 600)};
   model[0].shape = {20, 30};
   World world = make_world(1);

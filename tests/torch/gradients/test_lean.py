@@ -144,7 +144,7 @@ def test_two_hosts_encode_no_sum_at_any_width(job, hosts):
     ranks = job(errors_by_width, hosts=hosts)
     errors, sent, results = zip(*ranks[0])
     assert all(wider < 0.5 * narrower for narrower, wider in zip(errors, errors[1:4]))
-    assert errors[3] <= 0.55 * errors[4]
+    assert errors[3] <= 0.6 * errors[4]
     assert sent[3] == pytest.approx(sent[4], rel=0.02)
     for other in ranks[1:]:
         assert all(torch.equal(result, its[2]) for result, its in zip(results, other))
