@@ -95,12 +95,10 @@ def rounds_of_one_rank(rank):
     rounds = tt.sync(model, optimizer, "diloco:steps=2")
     with pytest.raises(ValueError, match="not the state of an elastic job: "):
         rounds.load_state_dict({})
-    with pytest.warns(UserWarning, match=r"0\.weight is frozen.*before sync"):
-        for indices in job.batches(range(6), 1):
-            model[0].requires_grad_(job.step < 2)
-            optimizer.zero_grad()
-            loss_of(model, indices).backward()
-            optimizer.step()
+    for indices in job.batches(range(6), 1):
+        optimizer.zero_grad()
+        loss_of(model, indices).backward()
+        optimizer.step()
     names = {"steps", "meetings", "sent_bytes", "dense_bytes", "setup_bytes"}
     assert set(rounds.statistics()) == names
     rounds.close()
@@ -109,6 +107,38 @@ def rounds_of_one_rank(rank):
 
 def test_sync_has_the_methods_of_a_fixed_group_or_says_what_to_do(job):
     job(rounds_of_one_rank, ranks=1, backend=None)
+
+
+def freeze(rank, method, is_for_good):
+    """Returns the error, if any, and whether the first layer has changed since step 2."""
+    model, optimizer, _ = make(rank.device)
+    job, error = tt.elastic(model, optimizer), ""
+    tt.sync(model, optimizer, method)
+    try:
+        for indices in job.batches(range(8), 1):
+            if job.step == 2:
+                before = weights(model[0])
+            model[0].requires_grad_(job.step < 2 or not is_for_good)
+            optimizer.zero_grad()
+            loss_of(model, indices).backward()
+            model[0].requires_grad_(False)  # as a GAN's loop does for a part of each batch
+            optimizer.step()
+    except RuntimeError as refusal:
+        error = str(refusal)
+    job.close()
+    return error.partition(", but")[0], not torch.equal(weights(model[0]), before)
+
+
+@pytest.mark.parametrize(
+    ("method", "is_for_good", "expected"),
+    [
+        ("diloco:steps=2", True, ("0.weight is frozen", False)),
+        ("local:steps=2", True, ("", False)),
+        ("diloco:steps=2", False, ("", True)),
+    ],
+)
+def test_a_frozen_parameter_stays_or_is_refused(job, method, is_for_good, expected):
+    assert job(freeze, method, is_for_good, ranks=1, backend=None) == [expected]
 
 
 def with_demo(rank):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
 from ... import _devices, _patches, _waits
 from ..._model_sync import ModelSync
-from ..._tensors import ELEMENT_TYPES, array_of, as_real, digest_of, digests_of
+from ..._tensors import ELEMENT_TYPES, array_of, as_real, digests_of
 from .._elastic.gradients import STEP_OUTSIDE_LOOP, Trainable, has_zero_lr
 from .._elastic.packing import pack, unpack
 from .._elastic.state import Progress
@@ -55,7 +55,8 @@ class ElasticSync:
         self._roll_call = steps.native.add_exchange(roll_call, "none")
         self._present = ctypes.c_float()
         self._counters = dict.fromkeys(("steps", "meetings", "setup_bytes"), 0)
-        self.dense_bytes, self._has_warned = 0, False
+        self.dense_bytes = 0
+        self._has_replayed = False  # since the last sync round
         self._stepped: set[Any] = set()
         self._has_counted = self._has_skipped = False
         optimizers = steps.state.optimizers
@@ -163,11 +164,15 @@ class ElasticSync:
         self._job.load_state_dict(state)
 
     @torch.no_grad()
-    def _run_round(self, call: Any) -> bool:
+    def _run_round(self, call: Any, frozen: Sequence[str] = ()) -> bool:
         """Copies the parameters to the library, runs `call` on them, and copies the results back.
 
         `call` is the library's average() or after_update(), and blocks for the other members.
         Returns False if the job has gone on without this rank's contribution, and else True.
+
+        frozen: names of parameters that must keep their values. It raises RuntimeError if the round
+            would change one. Keeping it is not enough, because a rank that catches up on missed
+            steps skips the loop's body, and so cannot know what was frozen there.
         """
         self._member.reshard()
         parts, self._stream = self._parts(), _devices.current_stream(self._device)
@@ -175,11 +180,19 @@ class ElasticSync:
             self._values[name].copy_(part)
         with _waits.counted():
             self._steps.signals.wait(call)
+        moved = [name for name in frozen if not are_equal(parts[name], self._values[name])]
         for name, part in parts.items():
-            part.copy_(self._values[name])
+            if name not in moved:
+                part.copy_(self._values[name])
         self._member.gather_rows(list(map(as_real, self._trained.named.values())))
         done = self._steps.native.finished_step()
-        return done is None or self._steps.record(done)
+        has_counted = done is None or self._steps.record(done)
+        if moved:
+            raise RuntimeError(
+                f"{moved[0]} is frozen, but in an elastic job the sync method would keep changing "
+                "it: freeze it before sync(), or start a new job with it frozen"
+            )
+        return has_counted
 
     def _count_step(self) -> None:
         """Counts one local step, and runs a sync round if one is due, which blocks for the others.
@@ -195,13 +208,8 @@ class ElasticSync:
         if is_warming_up and needs_parameters:
             self._end_warm_up()
         elif needs_parameters:
-            named, parts = self._trained.named, self._parts()
-            frozen = [] if self._has_warned else [n for n in parts if not named[n].requires_grad]
-            hashes = {
-                n: digest_of(parts[n]) for n in frozen if are_equal(parts[n], self._values[n])
-            }
-            self._run_round(self._library.after_update)
-            self._warn_of_moved([n for n, old in hashes.items() if digest_of(parts[n]) != old])
+            self._run_round(self._library.after_update, self._frozen())
+            self._has_replayed = False
             self._counters["meetings"] = self._library.statistics()["meetings"]
         else:
             self._library.after_update()
@@ -217,19 +225,18 @@ class ElasticSync:
             self._run_round(self._library.average)
         self._run_round(self._library.after_update)
 
-    def _warn_of_moved(self, names: list[str]) -> None:
-        """Warns that a sync round has changed these frozen parameters, if there are any.
+    def _frozen(self) -> list[str]:
+        """Returns the names of the frozen parameters that are as the last sync round left them.
 
-        The change is not undone. A rank that catches up on missed steps skips the loop's body, so
-        it cannot know what was frozen there.
+        A loop such as a GAN's freezes a parameter only for a part of each batch. So a rank that has
+        left batches out cannot tell, and returns none.
         """
-        if names:
-            self._has_warned = True
-            warnings.warn(
-                f"{names[0]} is frozen, but in an elastic job outer momentum or residuals keep "
-                "changing it: freeze it before sync(), or start a new job with it frozen",
-                stacklevel=2,
-            )
+        named, parts = self._trained.named, {} if self._has_replayed else self._parts()
+        return [
+            name
+            for name, part in parts.items()
+            if not named[name].requires_grad and are_equal(part, self._values[name])
+        ]
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         """Raises RuntimeError if the optimizer steps outside the job's loop with a nonzero lr."""
@@ -304,6 +311,7 @@ class ElasticSync:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # that the optimizer has not stepped
             self._steps.replay.step_schedulers()
+        self._has_replayed = True
         self._count_step()
 
     def skip_batch(self) -> None:
