@@ -52,6 +52,9 @@ class Stage:
     def get_fwd_recv_ops(self):
         return [dist.P2POp(dist.irecv, one * 0, 1 - self.stage_index) for one in self.tensors]
 
+    def forward_one_chunk(self):
+        return self.tensors
+
     get_bwd_send_ops, get_bwd_recv_ops = get_fwd_send_ops, get_fwd_recv_ops
 
     def exchange(self):

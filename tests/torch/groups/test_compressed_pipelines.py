@@ -114,6 +114,67 @@ def test_only_the_chosen_direction_and_tensors_change(job):
     assert job(choose_directions_and_tensors) == [[True, False, False], [False, False, False]]
 
 
+def causal_mask(x, hidden):
+    return torch.full((len(x), WIDTH, WIDTH), hidden, device=x.device).triu(1)
+
+
+class Attention(nn.Module):
+    """The first makes a mask, positions and a learned bias with a mask in it. All hand them on."""
+
+    def __init__(self, is_last):
+        super().__init__()
+        self.linear, self.is_last = nn.Linear(WIDTH, WIDTH), is_last
+
+    def forward(self, x, *others):
+        if not others:
+            bias = self.linear.bias + causal_mask(x, torch.finfo(x.dtype).min)
+            others = causal_mask(x, -torch.inf), x.cos(), bias
+        self.got = [one.detach().clone() for one in (x, *others)]
+        mask, positions, bias = others
+        y = self.linear((x @ x.mT / 8 + mask + bias).softmax(-1) @ (x + positions))
+        return y if self.is_last else (y, mask, positions, bias)
+
+
+def attend(me):
+    torch.manual_seed(0)
+    layer, x = Attention(me.rank == 2).to(me.device), torch.randn(6, WIDTH, WIDTH).to(me.device)
+    stage = pipelining.PipelineStage(layer, me.rank, 3, me.device)
+    schedule = pipelining.Schedule1F1B(stage, 3, loss_fn=nn.functional.mse_loss)
+
+    def step():
+        layer.zero_grad()
+        schedule.step(*([x] if me.rank == 0 else []), target=x)
+        return layer.got, layer.linear.weight.grad
+
+    plain, gradient = step()
+    compress_pipeline(stage, "qint:bits=8")
+    got, close = step()
+    assert distance(close, gradient) < 0.1
+    return list(map(torch.equal, got, plain))
+
+
+def test_masks_and_tensors_without_a_gradient_travel_exactly(job):
+    assert job(attend, ranks=3)[1:] == [[False, True, True, True]] * 2
+
+
+def infer(me):
+    pipeline, exact = Pipeline(me, "GPipe"), []
+    pipeline.layers[0].requires_grad_(me.rank > 0)
+    for only in None, lambda tensor: True:
+        compressed = compress_pipeline(pipeline.stages, "qint", only=only)
+        pipeline.schedule.eval(
+            *((pipeline.x, pipeline.labels) if me.rank == 0 else ()), target=pipeline.x
+        )
+        counters = compressed.statistics()
+        exact.append(counters["bypassed_bytes"] == counters["dense_bytes"])
+        compressed.remove()
+    return exact
+
+
+def test_only_also_selects_tensors_without_a_gradient(job):
+    assert job(infer)[0] == [True, False]
+
+
 def refuse(me):
     pipeline = Pipeline(me, "Interleaved1F1B")
     with pytest.raises(TypeError, match="not ScheduleInterleaved1F1B"):

@@ -12,9 +12,13 @@ host: no stream ever waits for a peer.
 from __future__ import annotations
 
 import ctypes
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices
@@ -22,11 +26,11 @@ from ..._arrays import Array
 from ..._communicator import Communicator
 from ..._library import InvalidArgument, call
 from ..._tensors import ELEMENT_TYPES, array_of
-from ..._work import Work
 from .._errors import translated
 from .._groups import Backend, Pending, compiled
 
 COMPRESSIBLE = (torch.float32, torch.bfloat16, torch.float16)
+_FLAG_TAG, _ANNOUNCED_TAG = 1, 2
 
 
 def _on_host(tensor: Tensor, is_read: bool = True) -> Tensor:
@@ -67,12 +71,12 @@ def _options(spec: str) -> dict[str, Any]:
     return {"async_op": True, "may_spoil": True, "compressor": None if spec == "none" else spec}
 
 
-def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
-    """Returns a handle whose wait() waits for `work`, and then copies `host` into `tensor`.
+def _copier(tensor: Tensor, host: Tensor) -> Callable[[], None]:
+    """Returns a function that copies `host` into `tensor`.
 
-    On a GPU the copy is queued on the stream that calls wait(), after the work of the current one.
+    On a GPU the copy is queued on the stream that calls it, after the work of the current one.
 
-    host: The CPU buffer that `work` fills. Nothing is copied if it is the tensor's own memory.
+    host: The CPU buffer that a call fills. Nothing is copied if it is the tensor's own memory.
     """
     streams = _devices.Streams()
     streams.add_current(tensor.device)
@@ -84,7 +88,7 @@ def _into(tensor: Tensor, host: Tensor, work: Work) -> Pending:
                 tensor.data.copy_(host, non_blocking=tensor.is_cuda)
                 _devices.keep_for_current_stream([tensor.data])
 
-    return Pending(work, copy)
+    return copy
 
 
 @translated()
@@ -129,7 +133,8 @@ def compressed_all_gather(backend: Backend, output: Tensor, input: Tensor, spec:
         )
     host = _on_host(output, is_read=False)
     arrays = _elements(_on_host(input), spec), _elements(host, spec)
-    return _into(output, host, backend.communicator.all_gather(*arrays, **_options(spec)))
+    work = backend.communicator.all_gather(*arrays, **_options(spec))
+    return Pending(work, _copier(output, host))
 
 
 @translated()
@@ -152,7 +157,76 @@ def compressed_receive(backend: Backend, tensor: Tensor, peer: int, spec: str) -
     """
     host = _on_host(tensor, is_read=False)
     work = backend.communicator.receive(_elements(host, spec), peer, **_options(spec))
-    return _into(tensor, host, work)
+    return Pending(work, _copier(tensor, host))
+
+
+@translated()
+def announced_send(backend: Backend, tensor: Tensor, peer: int, spec: str) -> Pending:
+    """Works like compressed_send(), but tells `peer` whether `spec` is "none".
+
+    `peer` receives the tensor with an AnnouncedReceive.
+    """
+    array, group = _elements(_on_host(tensor), spec), backend.communicator
+    group.send(bytearray([spec != "none"]), peer, _FLAG_TAG, async_op=True)
+    return Pending(group.send(array, peer, _ANNOUNCED_TAG, **_options(spec)))
+
+
+class AnnouncedReceive(dist.Work):
+    """Receives what announced_send() sends, compressed or not.
+
+    The receive can start only when the sender's flag has come. A thread waits for that, so that
+    the transfer overlaps with computing, and no order of the waits can block it.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        tensor: Tensor,
+        peer: int,
+        spec: str,
+        earlier: AnnouncedReceive | None,
+        then: Callable[[bool], object],
+    ) -> None:
+        """Starts to receive into `tensor`.
+
+        spec: The compressor that the sender uses, unless it sends the tensor exactly.
+        earlier: The last such receive from `peer`, if it still exists.
+        then: The first wait() that succeeds tells it whether the tensor was compressed.
+        """
+        super().__init__()
+        host, group, flag = _on_host(tensor, is_read=False), backend.communicator, bytearray(1)
+        copy, before = _copier(tensor, host), earlier._started if earlier else None
+        with translated():
+            flag_work = group.receive(flag, peer, _FLAG_TAG, async_op=True)
+
+        def finish() -> None:
+            copy()
+            then(bool(flag[0]))
+
+        def start() -> None:
+            try:
+                flag_work.block()
+                if before is not None:
+                    before.result()
+                used = spec if flag[0] else "none"
+                work = group.receive(_elements(host, used), peer, _ANNOUNCED_TAG, **_options(used))
+                self._started.set_result(Pending(work, finish))
+            except Exception as error:
+                self._started.set_exception(error)
+
+        self._started: Future[Pending] = Future()
+        threading.Thread(target=start, name="tersum receive", daemon=True).start()
+
+    def is_completed(self) -> bool:
+        """Returns whether the receive has succeeded or failed."""
+        started = self._started
+        return started.done() and (bool(started.exception()) or started.result().is_completed())
+
+    def wait(self, timeout: Any = None) -> bool:
+        """Works like Pending.wait()."""
+        with translated():
+            pending = self._started.result(timeout.total_seconds() if timeout else None)
+        return pending.wait(timeout)
 
 
 def compressed_bytes(spec: str, tensor: Tensor) -> int:

@@ -47,19 +47,28 @@ class _Link:
     """Sends and receives the tensors of this rank's pipeline stages, in place of their group."""
 
     def __init__(
-        self, group: dist.ProcessGroup, specs: list[str], only: Callable[[torch.Tensor], bool]
+        self,
+        group: dist.ProcessGroup,
+        specs: list[str],
+        only: Callable[[torch.Tensor], bool] | None,
     ) -> None:
         """Takes a Tersum backend for the ranks of `group` from that group's pool. Collective.
 
         specs: The compressors for activations and for gradients. A message's tag is an index into
             this list.
-        only: Returns whether a float32, bfloat16 or float16 tensor is to be compressed.
+        only: Returns whether a float32, bfloat16 or float16 tensor is to be compressed. With None,
+            those of 4 KiB or more are, unless they need no gradient.
         """
         self._backends = _backends.setdefault(group, _Backends())
         self.backend = self._backends.take(group)
         self.group_name = f"tersum beside {group.group_name}"
         self.specs, self.only = specs, only
         self.dense_bytes = self.bypassed_bytes = 0
+        # A stage detaches what it sends, but the storage stays the same.
+        self._constants: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+        self._last_receives: weakref.WeakValueDictionary[int, _compressed.AnnouncedReceive] = (
+            weakref.WeakValueDictionary()
+        )
 
     def close(self) -> None:
         """Returns the backend to the group's pool. Call it once, on all ranks."""
@@ -70,8 +79,17 @@ class _Link:
 
         It is "none" unless the tensor is float32, bfloat16 or float16, and `only` selects it.
         """
-        is_chosen = tensor.dtype in _compressed.COMPRESSIBLE and self.only(tensor)
+        is_chosen = tensor.dtype in _compressed.COMPRESSIBLE and (self.only or _is_large)(tensor)
         return self.specs[tag] if is_chosen else "none"
+
+    def note_outputs(self, outputs: list[torch.Tensor]) -> None:
+        """Remembers which of a stage's outputs need no gradient."""
+        self._constants.update(one.untyped_storage() for one in outputs if not one.requires_grad)
+
+    def _must_be_exact(self, activation: torch.Tensor) -> bool:
+        """Returns whether a tensor that spec_of() has chosen travels exactly all the same."""
+        is_constant = self.only is None and activation.untyped_storage() in self._constants
+        return is_constant or _has_mask_values(activation)
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work:
         """Starts to send one tensor to `peer`, like ProcessGroup.send(), and counts its bytes.
@@ -80,7 +98,11 @@ class _Link:
         """
         (tensor,) = tensors
         spec = self.spec_of(tensor, tag)
-        work = _compressed.compressed_send(self.backend, tensor, peer, spec)
+        if tag == _GRADIENTS or spec == "none":
+            work = _compressed.compressed_send(self.backend, tensor, peer, spec)
+        else:  # The receiver cannot know what the tensor holds.
+            spec = "none" if self._must_be_exact(tensor) else spec
+            work = _compressed.announced_send(self.backend, tensor, peer, spec)
         self.dense_bytes += tensor.nbytes
         self.bypassed_bytes += tensor.nbytes if spec == "none" else 0
         return work
@@ -91,7 +113,19 @@ class _Link:
         tag: Selects the compressor: 0 for activations, and 1 for gradients.
         """
         (tensor,) = tensors
-        return _compressed.compressed_receive(self.backend, tensor, peer, self.spec_of(tensor, tag))
+        spec = self.spec_of(tensor, tag)
+        if tag == _GRADIENTS or spec == "none":
+            return _compressed.compressed_receive(self.backend, tensor, peer, spec)
+
+        def note(is_compressed: bool) -> None:
+            # A traced stage wants gradients for all its inputs, also for a mask that it hands on.
+            change = self._constants.discard if is_compressed else self._constants.add
+            change(tensor.untyped_storage())
+
+        earlier = self._last_receives.get(peer)
+        receive = _compressed.AnnouncedReceive(self.backend, tensor, peer, spec, earlier, note)
+        self._last_receives[peer] = receive
+        return receive
 
 
 class CompressedPipeline:
@@ -144,6 +178,17 @@ class CompressedPipeline:
 def _is_large(tensor: torch.Tensor) -> bool:
     """Returns whether the tensor has at least 4 KiB. This is the default for `only`."""
     return tensor.nbytes >= _MIN_BYTES
+
+
+def _has_mask_values(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor holds an infinity or nearly its dtype's limit, as masks do.
+
+    Such a value would wipe out its whole block, as in a learned bias with a mask added to it.
+    """
+    if tensor.numel() == 0:
+        return False
+    extremes = torch.stack(tensor.detach().aminmax())
+    return bool(extremes.abs().max() > torch.finfo(tensor.dtype).max / 2)
 
 
 def _listed(stages: Any) -> list[Any]:
@@ -208,7 +253,8 @@ def compress_pipeline(
     gradients: the compressor for the backward pass. The default is that of the activations.
     only: a predicate that selects which float32, bfloat16 and float16 tensors are compressed. The
         receiver calls it on an unfilled buffer, so it may look only at shape and dtype. The default
-        selects tensors of 4 KiB or more. All other tensors arrive unchanged.
+        selects tensors of 4 KiB or more that need a gradient, so no attention mask. All other
+        tensors arrive unchanged, and so does an activation with an infinity or its dtype's minimum.
 
     Returns a CompressedPipeline, which has counters and can turn compression off. Raises TypeError
     if `stages` are not pipeline stages. Raises ValueError if a compressor is invalid or differs
@@ -225,7 +271,7 @@ def compress_pipeline(
     specs = [activations, activations if gradients is None else gradients]
     for spec in specs:
         _compressed.compressed_bytes(spec, torch.empty(0, dtype=torch.float32, device="cpu"))
-    link = _Link(_stages.group_of(listed[0]), specs, only or _is_large)
+    link = _Link(_stages.group_of(listed[0]), specs, only)
     try:
         _require_whole_pipeline(link, listed)
     except ValueError:

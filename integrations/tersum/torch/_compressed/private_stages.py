@@ -15,6 +15,8 @@ import torch.distributed as dist
 
 _FORWARD = ("get_fwd_send_ops", "get_fwd_recv_ops")
 _BACKWARD = ("get_bwd_send_ops", "get_bwd_recv_ops")
+_COMPUTE = "forward_one_chunk"
+_ALL = (*_FORWARD, *_BACKWARD, _COMPUTE)
 
 
 class Carrier(Protocol):
@@ -24,6 +26,10 @@ class Carrier(Protocol):
     """
 
     group_name: str
+
+    def note_outputs(self, outputs: list[torch.Tensor]) -> None:
+        """Looks at the tensors that a stage has computed, before they are detached and sent."""
+        ...
 
     def send(self, tensors: list[torch.Tensor], peer: int, tag: int) -> dist.Work:
         """Starts to send the list's one tensor to `peer`, a rank within the group."""
@@ -44,7 +50,7 @@ class _CarriedOp(dist.P2POp):
 
 def is_stage(value: Any) -> bool:
     """Returns whether `value` is a PipelineStage, or a result of build_stage()."""
-    return all(callable(getattr(value, name, None)) for name in _FORWARD + _BACKWARD)
+    return all(callable(getattr(value, name, None)) for name in _ALL)
 
 
 def group_of(stage: Any) -> dist.ProcessGroup:
@@ -93,9 +99,21 @@ def divert(stage: Any, carrier: Carrier, forward_tag: int, backward_tag: int) ->
     for names, tag in ((_FORWARD, forward_tag), (_BACKWARD, backward_tag)):
         for name in names:
             setattr(stage, name, diverted(getattr(stage, name), tag))
+    compute = getattr(stage, _COMPUTE)
+
+    def compute_and_tell(*args: Any, **kwargs: Any) -> Any:
+        """Returns the stage's outputs for a micro-batch, and shows `carrier` the local parts."""
+        result = compute(*args, **kwargs)
+        outputs = result if isinstance(result, (tuple, list)) else [result]
+        parts = [one.to_local() if hasattr(one, "to_local") else one for one in outputs]
+        carrier.note_outputs([one for one in parts if isinstance(one, torch.Tensor)])
+        return result
+
+    vars(compute_and_tell).update(original=compute)
+    setattr(stage, _COMPUTE, compute_and_tell)
 
 
 def restore(stage: Any) -> None:
     """Makes a stage use its own process group again. divert() must be in effect for it."""
-    for name in _FORWARD + _BACKWARD:
+    for name in _ALL:
         setattr(stage, name, getattr(stage, name).original)
