@@ -179,8 +179,14 @@ int tersum_config_set(tersum_config_t* config, const char* name, const char* val
     const std::string variable = &required(name, "name"), text = &required(value, "value");
     tersum::require_known(variable);
     // Whether settings contradict each other is seen when all of them are known.
-    tersum::config_from({{variable, text}});
+    const int size = tersum::config_from({{variable, text}}).size;
     settings[variable] = text;
+    // The launcher has counted the ranks of its own job on this host, not those of a smaller group.
+    const auto local = settings.find("TERSUM_LOCAL_SIZE");
+    if (size > 0 && local != settings.end() && tersum::config_from({*local}).local_size > size) {
+      settings.erase(local);
+      settings.erase("TERSUM_LOCAL_RANK");
+    }
   });
 }
 

@@ -35,6 +35,7 @@ std::unique_ptr<parameters::Server> serve_among(Communicator communicator, Confi
   const auto& state = *communicator.state();
   config.rank = communicator.rank();
   config.size = communicator.size();
+  config.local_rank = config.local_size = -1;  // The launcher may have started more ranks.
   // The communicator may have no secret, or one that the user's other jobs have too.
   std::string secret = make_secret();
   communicator.broadcast(secret.data(), secret.size(), DType::UInt8, 0).wait();
