@@ -48,9 +48,17 @@ void Agreement::bury(const ReportPtr& last) {
 
 void Agreement::learn(const ReportPtr& report, bool has_ended) {
   if (report->id == own_.id || own_.stance == Stance::Gone) return;
-  if (report->job != 0 && own_.job != 0 && report->job != own_.job) return lose(report->id);
-  if (own_.job == 0 && report->job != 0) {
+  if (report->job != 0 && own_.job != 0 && report->job != own_.job) {
+    if (!has_ended) meet_other_job(*report);
+    return lose(report->id);
+  }
+  if (own_.job == 0 && report->formed) {
     own_.job = report->job;
+    own_.origin = report->origin;
+    ++own_.serial;
+  }
+  if (own_.formed && own_.rival.empty() && !report->rival.empty()) {
+    own_.rival = report->rival;
     ++own_.serial;
   }
   Peer& peer = peers_[report->id];
@@ -61,6 +69,13 @@ void Agreement::learn(const ReportPtr& report, bool has_ended) {
   if (report->formed && (!latest_ || latest_->number < report->formed->number))
     latest_ = report->formed;
   if (is_news) update_hearing();
+}
+
+/// A job that was founded where this founder listens now is the older one. That needs no clock.
+void Agreement::meet_other_job(const Report& report) {
+  if (own_.job != own_.id || !report.formed || report.origin != own_.address) return;
+  own_.rival = report.address;
+  ++own_.serial;
 }
 
 void Agreement::lose(Id id) {
@@ -98,6 +113,8 @@ bool Agreement::has_ended(Id id) const {
 // ---- this process's moves ----
 
 void Agreement::found() {
+  std::erase_if(peers_, [](const auto& entry) { return entry.second.report->job != 0; });
+  update_hearing();
   own_.job = own_.id;
   latest_ = own_.formed = std::make_shared<Epoch>(Epoch{0, {{own_.id, 0, own_.address}}, {}});
   ++own_.serial;
@@ -300,6 +317,7 @@ std::vector<std::string> Agreement::addresses() const {
       if (!has_ended(seat.id)) all.insert(seat.address);
   };
   if (latest_) add(latest_);
+  if (own_.formed && !own_.origin.empty()) all.insert(own_.origin);
   for (const EpochPtr& attempt : own_.attempts) add(attempt);
   for (const auto& [id, peer] : peers_) {
     if (peer.has_ended) continue;

@@ -64,6 +64,11 @@ struct Report {
   Id id = 0;
   Id job = 0;  ///< its founder; 0: not known yet
   std::string address;
+  /// Where the founder has listened, if it would listen there again after a restart. Members keep
+  /// calling it, so that it then joins them.
+  std::string origin;
+  /// The address of a member of an older job with the same origin. This job must stop.
+  std::string rival;
   bool is_forwarded = false;  ///< a gateway may end its connections, so that proves nothing
   std::uint64_t serial = 0;   ///< grows with every change
   std::uint64_t turn = 0;
@@ -101,7 +106,7 @@ class Agreement {
   /// Its process has ended, and `last` is the last report that it has made.
   void bury(const ReportPtr& last);
 
-  /// Becomes the only member of a new job. It must not have heard of one.
+  /// Becomes the only member of a new job. It must know of none that still runs.
   void found();
   /// Gives up the epoch, and takes a new turn.
   void seek(Stance stance);
@@ -138,6 +143,7 @@ class Agreement {
   };
 
   void learn(const ReportPtr& report, bool has_ended);
+  void meet_other_job(const Report& report);
   void update_hearing();
   void accept(const EpochPtr& epoch);
   /// Null unless it is heard, or is this process.

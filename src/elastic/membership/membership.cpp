@@ -22,8 +22,10 @@ namespace {
 
 namespace control = transport::control;
 
-constexpr std::uint64_t kElasticRun = 0x656c617374696331;  // "elastic1": the protocol's version
+constexpr std::uint64_t kElasticRun = 0x656c617374696332;  // "elastic2": the protocol's version
 constexpr int kHandlersPerTurn = 1024;
+/// In this time the members of an earlier job call their founder's address several times.
+constexpr std::chrono::milliseconds kCallingPeriod{1000};
 
 Id random_id() {
   Id id = 0;
@@ -132,8 +134,9 @@ Membership::Membership(const std::string& listen, const std::string& join, const
   if (!takes_part && !places.host.empty())
     places = {{}, {}, {control::endpoint_text(places.host, 1)}};
   seeds_ = places.seeds;
-  has_founded_ = seeds_.empty();
-  may_found_ = is_allowed_to_found();
+  const bool has_fixed_port = !places.ports.empty() && places.ports.front() != 0;
+  has_founded_ = seeds_.empty() && !has_fixed_port;
+  may_found_ = is_allowed_to_found() || seeds_.empty();
   transport::JoinRequest request;
   request.secret = secret_of(config, !own.empty() || !others.empty(), ranks);
   request.root_host = own_host(places, config);
@@ -172,6 +175,7 @@ Membership::Membership(const std::string& listen, const std::string& join, const
                                  Mesh::Owner{news(&Agreement::receive), news(&Agreement::lose),
                                              news(&Agreement::bury), on_refusal});
   own_.address = control::endpoint_text(host, mesh_->listen());
+  if (has_fixed_port) own_.origin = own_.address;
   own_.id = random_id();
   agreement_ = std::make_unique<Agreement>(own_, has_founded_);
 }
@@ -184,6 +188,8 @@ Membership::~Membership() {
 
 void Membership::start(std::string terms) {
   mesh_->set_terms(std::move(terms));
+  founds_at_ = Clock::now();
+  if (!own_.origin.empty()) founds_at_ += std::min(kCallingPeriod, config_.join_timeout / 2);
   thread_ = std::thread([this] { run(); });
 }
 
@@ -192,7 +198,8 @@ void Membership::run() noexcept {
   while (!is_over_) {
     try {
       digest();
-      const auto due = mesh_->tick();
+      auto due = mesh_->tick();
+      if (may_found_ && Clock::now() < founds_at_) due = std::min(due, founds_at_);
       if (may_found_) found_if_no_job();
       if (has_news_) continue;
       context_.run_one_until(due);
@@ -210,6 +217,8 @@ void Membership::run() noexcept {
 /// Draws the conclusions from all news, and tells the others before the program.
 void Membership::digest() {
   if (!std::exchange(has_news_, false)) return;
+  const bool has_rival = !agreement_->report().rival.empty();
+  if (has_rival) yield_to_rival();
   agreement_->advance(
       [this](const Epoch& epoch) {
         return epoch.seats.size() > 1 ? open_ticket() + more_tickets_ : std::string();
@@ -224,23 +233,46 @@ void Membership::digest() {
     addresses.insert(addresses.end(), seeds_.begin(), seeds_.end());
   std::erase(addresses, own_.address);
   mesh_->reach(addresses);
-  is_broken_ = agreement_->is_broken();
+  is_broken_ = has_rival || agreement_->is_broken();
   has_guests_ = agreement_->has_guests();
+  const bool has_ended = agreement_->has_job_ended() && !(may_found_ && seeds_.empty());
   const std::lock_guard lock(mutex_);
-  view_ = {report.epoch(), agreement_->is_refused(), agreement_->has_job_ended(),
+  view_ = {report.epoch(), agreement_->is_refused(), has_ended,
            !report.hears.empty() || report.formed, view_.failure};
   calls_ = agreement_->calls();
   ++news_;
   changed_.notify_all();
 }
 
+/// A process without seeds may be a restart, which joins the members that call it. If their job
+/// ends before that, it was the one before this process's own.
 void Membership::found_if_no_job() {
-  may_found_ = agreement_->report().job == 0;
-  if (!may_found_ || !mesh_->finds_no_job()) return;
+  const Report& own = agreement_->report();
+  may_found_ = !own.formed && own.attempts.empty() && own.stance != Stance::Gone &&
+               (own.job == 0 || seeds_.empty());
+  has_news_ |= !may_found_;
+  if (!may_found_ || Clock::now() < founds_at_) return;
+  const bool is_free =
+      seeds_.empty() ? own.job == 0 || agreement_->has_job_ended() : mesh_->finds_no_job();
+  if (!is_free) return;
   log_.info("no other rank knows of an elastic job: this one founds it");
   agreement_->found();
+  may_found_ = false;
   has_founded_ = true;
   has_news_ = true;
+}
+
+/// Its last report makes the job's other members stop too.
+void Membership::yield_to_rival() {
+  const Report& own = agreement_->report();
+  if (own.stance == Stance::Gone) return;
+  agreement_->quit();
+  const std::lock_guard lock(mutex_);
+  view_.failure = {Code::InvalidState,
+                   "an older elastic job was founded at " + own.origin +
+                       " and still runs, with a " + "member at " + own.rival +
+                       ". This second job stops: start its ranks again " +
+                       "to join that job, and check the checkpoints that they have written"};
 }
 
 void Membership::execute(const std::function<void()>& function) {
@@ -307,6 +339,7 @@ void Membership::begin_anew() {
   seeds_.resize(std::min<std::size_t>(seeds_.size(), known.size() + 16));
   own_.id = random_id();
   own_.job = agreement_->report().job;
+  own_.origin = agreement_->report().origin;
   agreement_ = std::make_unique<Agreement>(own_, false);
   published_ = 0;
   mesh_->replay();
@@ -315,7 +348,10 @@ void Membership::begin_anew() {
 std::string Membership::obstacle() {
   std::string text;
   execute([&] {
-    text = agreement_->obstacle();
+    text = may_found_ && !agreement_->latest()
+               ? "it founds the job only when each address in join refuses the connection or knows "
+                 "of no job, so start or remove the hosts that are silent"
+               : agreement_->obstacle();
     if (const std::string tried = mesh_->complaints(); !tried.empty()) text += " (" + tried + ")";
   });
   return text;

@@ -83,6 +83,7 @@ class Membership {
   void run() noexcept;
   void digest();
   void found_if_no_job();
+  void yield_to_rival();
   /// Runs `function` on the thread, and returns when what it has changed is published.
   void execute(const std::function<void()>& function);
   void begin_anew();
@@ -102,7 +103,8 @@ class Membership {
   std::uint64_t published_ = 0;
   std::string more_tickets_;
   bool has_news_ = true, is_impatient_ = false, has_been_in_ = false, is_over_ = false;
-  bool may_found_ = false;  // until it has asked its seeds
+  bool may_found_ = false;       // until it has founded a job or found one
+  Clock::time_point founds_at_;  // not before
 
   mutable std::mutex mutex_;
   std::condition_variable changed_;

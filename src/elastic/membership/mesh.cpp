@@ -126,6 +126,7 @@ void Mesh::on_connect(const std::shared_ptr<Call>& call, const error_code& error
   if (error == boost::asio::error::connection_refused ||
       (!error && call->socket.local_endpoint(ignored) == call->socket.remote_endpoint(ignored))) {
     hang_up(line, "connection refused");
+    line.has_answered = true;
     return confirm_death(call->address, 0);
   }
   if (error) return hang_up(line, error.message());
@@ -149,7 +150,7 @@ void Mesh::on_answer(Call& call, FrameType type, std::span<const std::byte> body
     call.is_accepted = true;
     Line& line = lines_.at(call.address);
     line.pause = {};
-    line.is_untried = false;
+    line.has_answered = true;
     knows_of_job_ |= control::decode_count(body) != 0;
     return write_report(line);
   }
@@ -174,7 +175,7 @@ void Mesh::hang_up(Line& line, std::string error) {
     if (call->link) call->link->close();
   }
   line.error = std::move(error);
-  line.is_untried = false;
+  line.has_answered = false;
   line.next = Clock::now() + line.pause;
   line.pause = std::clamp(line.pause * 2, kShortestPause, kLongestPause);
 }
@@ -196,7 +197,7 @@ void Mesh::write_report(Line& line) {
 
 bool Mesh::finds_no_job() const {
   return !knows_of_job_ &&
-         std::ranges::none_of(lines_, [](const auto& entry) { return entry.second.is_untried; });
+         std::ranges::all_of(lines_, [](const auto& entry) { return entry.second.has_answered; });
 }
 
 std::string Mesh::complaints() const {

@@ -53,7 +53,8 @@ class Mesh : public std::enable_shared_from_this<Mesh> {
   Clock::time_point tick();
   /// Tells again what all that are heard have said last.
   void replay();
-  /// It knows of no job, and each address that it dials has failed or has said the same.
+  /// It knows of no job, and each address that it dials has refused the connection or has said the
+  /// same. Silence proves nothing.
   bool finds_no_job() const;
   /// Why connections could not be made, for people.
   std::string complaints() const;
@@ -69,7 +70,7 @@ class Mesh : public std::enable_shared_from_this<Mesh> {
     Clock::time_point next{};
     std::chrono::milliseconds pause{0};
     std::string error = "no answer";
-    bool is_untried = true;  ///< no call has failed or been accepted yet
+    bool has_answered = false;  ///< the last call that got anywhere was refused or accepted
   };
   /// A connection that another process has dialled.
   struct Caller {

@@ -36,7 +36,7 @@ std::string encode(const Report& report) {
     to.number(number);
   to.number(static_cast<std::uint64_t>(report.stance));
   to.number(report.is_forwarded ? 1 : 0);
-  to.text(report.address);
+  for (const std::string* text : {&report.address, &report.origin, &report.rival}) to.text(*text);
   to.number(report.formed ? 1 : 0);
   if (report.formed) write_epoch(to, *report.formed);
   to.number(report.attempts.size());
@@ -62,7 +62,7 @@ Report decode_report(std::string_view bytes) {
     *number = from.number();
   report.stance = static_cast<Stance>(from.below(static_cast<std::uint64_t>(Stance::Gone) + 1));
   report.is_forwarded = from.below(2) == 1;
-  report.address = from.text();
+  for (std::string* text : {&report.address, &report.origin, &report.rival}) *text = from.text();
   if (from.below(2) == 1) report.formed = read_epoch(from);
   for (std::size_t left = from.count(); left > 0; --left)
     report.attempts.push_back(read_epoch(from));

@@ -1,6 +1,7 @@
 """tersum-run --elastic, and Horovod's command line for it, with ranks that need no PyTorch."""
 
 import ctypes
+import functools
 import os
 import re
 import signal
@@ -249,14 +250,14 @@ def test_launchers_that_share_dev_shm_but_not_their_processes_keep_their_folders
 
 
 @pytest.mark.soak
-def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start, silent):
+def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start):
     first, second, nobody = (f"127.0.0.1:{free_port()}" for _ in range(3))
     variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 2000, "TERSUM_LOG": "info", **SECRET}
     heir = start(*RANK, TERSUM_ELASTIC_LISTEN=second, TERSUM_ELASTIC_JOIN=first, **variables)
     heir.wait_for("starts")
     variables.update(
         TERSUM_ELASTIC_LISTEN=first,
-        TERSUM_ELASTIC_JOIN=f"{nobody},{silent},{second}",
+        TERSUM_ELASTIC_JOIN=f"{nobody},{second}",
         TERSUM_ELASTIC_MAY_FOUND=1,
     )
     founder = start(*RANK, **variables)
@@ -270,6 +271,59 @@ def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start, sile
     again = start(*RANK, **variables)
     assert seen(again, "by-hand", r"is rank 1 of 2 from step (\d+)")[1] > 0
     finish(heir, again)
+
+
+def test_silence_is_no_reason_to_found_a_job(start, silent):
+    variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 300, "TERSUM_JOIN_TIMEOUT_MS": 2000, **SECRET}
+    rank = start(*RANK, TERSUM_ELASTIC_JOIN=silent, TERSUM_ELASTIC_MAY_FOUND=1, **variables)
+    output = rank.end(passes=False)
+    assert "start or remove the hosts that are silent" in output and f"{silent}: no" in output
+
+
+def lose_the_founder(start, how):
+    """Returns the member that is left, which only a third one has let in, and how to restart."""
+    first, second = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 60_000, **SECRET}
+    restart = functools.partial(start, *RANK, TERSUM_ELASTIC_LISTEN=first, **variables)
+    founder = restart()
+    third = start(*RANK, TERSUM_ELASTIC_LISTEN=second, TERSUM_ELASTIC_JOIN=first, **variables)
+    third.wait_for("is rank 1 of 2")
+    heir = start(*RANK, TERSUM_ELASTIC_JOIN=second, **variables)
+    heir.wait_for("is rank 2 of 3")
+    founder.child.send_signal(how)
+    third.child.kill()
+    heir.wait_for("is rank 0 of 1")
+    founder.end(passes=False)
+    return heir, restart, first
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
+def test_a_founder_that_is_started_again_with_listen_alone_joins_its_job(start, how):
+    heir, restart, _ = lose_the_founder(start, how)
+    again = restart()
+    assert seen(again, "by-hand", r"is rank \d of \d from step (\d+)")[1] > 0
+    finish(heir, again)
+
+
+def test_a_second_job_stops_when_it_hears_of_the_older_one(start):
+    heir, restart, address = lose_the_founder(start, signal.SIGKILL)
+    heir.child.send_signal(signal.SIGSTOP)
+    second = [restart(), start(*RANK, TERSUM_ELASTIC_JOIN=address, **SECRET)]
+    second[1].wait_for("is rank 1 of 2")
+    heir.child.send_signal(signal.SIGCONT)
+    for rank in second:
+        assert "an older elastic job was founded at" in rank.end(passes=False)
+    finish(heir)
+
+
+def test_the_next_job_at_an_address_begins_when_the_last_member_has_ended(start):
+    heir, restart, _ = lose_the_founder(start, signal.SIGKILL)
+    Path("ignore-news").touch()
+    following = restart()
+    heir.wait_for("has news")
+    heir.child.kill()
+    following.wait_for("is rank 0 of 1 from step 0")
+    finish(following)
 
 
 @pytest.mark.parametrize(
