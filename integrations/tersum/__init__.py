@@ -12,8 +12,9 @@ from ._communicator import Communicator, DeltaGather, make_ticket
 from ._exchange import GradientExchange
 from ._library import Aborted, Error, InvalidArgument, Mismatch, PeerLost, Timeout, version
 from ._parameters import ParameterClient, ParameterServer
+from ._sums import exact_sums
 from ._work import Work
 
 __all__ = ["Aborted", "Communicator", "DeltaGather", "Error", "GradientExchange", "InvalidArgument", "Mismatch",
-           "ParameterClient", "ParameterServer", "PeerLost", "Timeout", "Work", "make_ticket"]
+           "ParameterClient", "ParameterServer", "PeerLost", "Timeout", "Work", "exact_sums", "make_ticket"]
 __version__ = version()

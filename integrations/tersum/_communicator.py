@@ -10,6 +10,7 @@ from ._arrays import view
 from ._library import (DTYPES, OPERATORS, CallOptions, DeltaShard, DeltaStatistics, InvalidArgument, call, choose,
                        destructor, get)
 from ._settings import check_torch_variables
+from ._sums import compressor_of_sums
 from ._unused import note_sums
 from ._work import Work
 
@@ -252,7 +253,7 @@ class Communicator:
 
     def _start(self, name, result, arrays, options, *arguments):
         async_op = options.pop("async_op", False)
-        options["compressor"] = options.get("compressor") or self._compressor
+        options["compressor"] = options.get("compressor") or self._compressor or compressor_of_sums()
         options["detached"] = options.get("detached") or not async_op  # Work.wait() hears Ctrl-C
         settings = _call_options(any(array.on_device for array in arrays), **options)
         handle = ctypes.c_void_p()

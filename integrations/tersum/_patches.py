@@ -12,7 +12,7 @@ import importlib
 import sys
 import weakref
 from collections.abc import Callable
-from types import CodeType
+from types import CodeType, ModuleType
 from typing import Any
 
 import torch
@@ -181,6 +181,22 @@ class _Hook(Patch):
         """Registers a hook that calls the listeners, and returns a function that removes it."""
         undo: Undo = getattr(*self._find())(self._wrap(lambda *_: None, listeners)).remove
         return undo
+
+
+class _Call(Patch):
+    """A patch of the calls that one module makes to another, with a path like "dist.all_reduce".
+
+    So it also reaches a program that has already imported the calling function by its name.
+    """
+
+    def _install(self, listeners: Listeners) -> Undo:
+        """Gives the module a stand-in for the other one, and returns a function that undoes it."""
+        (callee, name), alias = self._find(), self._path.partition(".")[0]
+        stand_in = ModuleType(callee.__name__)
+        ours = self._wrap(getattr(callee, name), listeners)
+        vars(stand_in).update({name: ours, "__getattr__": functools.partial(getattr, callee)})
+        setattr(sys.modules[self.module], alias, stand_in)
+        return functools.partial(setattr, sys.modules[self.module], alias, callee)
 
 
 def uncompiled(function: Function) -> Function:
@@ -384,8 +400,13 @@ NEW_DDP = Patch(_DDP, "DistributedDataParallel.__init__", _after)
 NEW_GROUP = Patch(_C10D, "_register_process_group", _after)
 AFTER_STEP = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _before)
 
-# The backend "tersum" uses this one under TERSUM_SUM_COMPRESSOR.
-SYNC_BATCH_NORM = Patch("torch.nn.modules._functions", "SyncBatchNorm.backward", _around)
+# The backend "tersum" uses these under TERSUM_SUM_COMPRESSOR.
+EXACT_SUMS = [
+    Patch("torch.nn.modules._functions", "SyncBatchNorm.backward", _around),
+    _Call("torch.distributed.algorithms.model_averaging.utils", "dist.all_reduce", _around),
+    Patch("accelerate.local_sgd", "LocalSGD.step", _around),
+    Patch("accelerate.local_sgd", "LocalSGD.__exit__", _around),
+]
 
 # The launcher uses these, BACKWARD and AFTER_BACKWARD.
 EXIT = Patch("sys", "exit", _before)

@@ -56,6 +56,7 @@ NAMES = {
     "torch.utils._pytree": "tree_leaves tree_map",
     "torch.nn.modules.module:Module": "_parameters",
     "torch.nn.modules._functions:SyncBatchNorm": "backward",
+    "torch.distributed.algorithms.model_averaging.utils": "dist",
     # Optimizers, clipping and loss scales
     "torch.optim.optimizer": """
         hooked register_optimizer_step_post_hook register_optimizer_step_pre_hook""",
@@ -75,7 +76,7 @@ NAMES = {
         _device_types _get_backend _register_backend _set_default_backend _set_group_desc
         _set_group_name""",
     _WRAPPER: "wrapped_pg",
-    "torch.distributed": "_spmd_no_typecheck",
+    "torch.distributed": "_spmd_no_typecheck all_reduce",
     "torch.distributed.distributed_c10d": """
         _get_default_store _new_process_group_helper _register_process_group _world
         _update_default_pg init_process_group new_group""",

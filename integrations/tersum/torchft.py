@@ -36,13 +36,14 @@ except ModuleNotFoundError as error:
 from . import _torch_private
 from ._communicator import Communicator
 from ._library import InvalidArgument
+from ._sums import exact_sums
 from ._unused import is_lossy, note_sums
 from .torch import _GPUS
 from .torch._backend import end_callbacks_at_exit, extension
 from .torch._compressed import COMPRESSIBLE, compressed_all_reduce, compressed_bytes
 from .torch._counters import all_reduce_bytes
 from .torch._errors import translated
-from .torch._groups import Pending, _Borrowed, exact_sums
+from .torch._groups import Pending, _Borrowed
 from .torch._rendezvous import meet_anywhere
 
 __all__ = ["ProcessGroupTersum"]

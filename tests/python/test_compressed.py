@@ -59,6 +59,23 @@ class Compressed(unittest.TestCase):
             ranks.run(2, add), 2 * [([2 * value for value in DECODED], DECODED[:2000])]
         )
 
+    def test_a_block_keeps_the_variable_from_its_own_threads_calls(self):
+        ticket = tersum.make_ticket()
+        own = numpy.random.default_rng(0).standard_normal(20_000, numpy.float32)
+
+        def add(rank):
+            settings = {"host_id": rank, "sum_compressor": "fp16"}
+            with tersum.Communicator(ticket=ticket, rank=rank, size=2, **settings) as comm:
+                with tersum.exact_sums():
+                    sums = [comm.all_reduce(own.copy())]
+                    with concurrent.futures.ThreadPoolExecutor(1) as other:
+                        sums.append(other.submit(comm.all_reduce, own.copy()).result())
+                sums.append(comm.all_reduce(own.copy()))
+            return [numpy.array_equal(one, 2 * own) for one in sums]
+
+        with concurrent.futures.ThreadPoolExecutor(2) as pool:
+            self.assertEqual(list(pool.map(add, range(2))), 2 * [[True, False, False]])
+
     def test_ranks_that_disagree_on_the_variable_hear_both_values(self):
         ticket = tersum.make_ticket()
 

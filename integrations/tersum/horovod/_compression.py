@@ -51,7 +51,7 @@ class Spec(NoneCompressor):
     def compress(self, tensor: Any) -> tuple[Any, Any]:  # type: ignore[override]
         raise ValueError(
             f'Compression.spec("{self.text}") is for DistributedOptimizer: single operations take '
-            "Compression.none or Compression.fp16"
+            "Compression.none or Compression.fp16, and stay exact inside tersum.exact_sums()"
         )
 
 

@@ -9,6 +9,7 @@ import tersum
 from tersum import _library, _settings, _unused
 from tersum._exchange import fetch
 from tersum._library import NAMED_KINDS, OPERATORS, NamedCall, NamedTensor
+from tersum._sums import compressor_of_sums
 from tersum._work import Work
 
 from . import _elastic, _environment
@@ -41,7 +42,7 @@ class _Set:
         TERSUM_SUM_COMPRESSOR decides. Tensors on a GPU come with the handle of their stream."""
         call = NamedCall(size=ctypes.sizeof(NamedCall), name=name.encode(), kind=NAMED_KINDS[kind], op=OPERATORS[op],
                          root=root, pre_scale=scales[0], post_scale=scales[1], remark=remark.encode(),
-                         priority=priority, compressor=compressor.encode())
+                         priority=priority, compressor=(compressor or compressor_of_sums()).encode())
         if tensors is not None:
             shapes = [(ctypes.c_size_t * len(shape))(*shape) for shape in tensors.shapes]
             described = (NamedTensor * len(shapes))(*(

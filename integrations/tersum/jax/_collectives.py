@@ -11,6 +11,7 @@ import operator
 from typing import Any
 
 from .._library import OPERATORS, Error, InvalidArgument, choose
+from .._sums import compressor_of_sums
 from .._xla.buffers import memory
 from .._xla.private import Arrays, HostCall, jax
 from . import _job
@@ -79,6 +80,8 @@ def _run(name: str, flat: Flat, shapes: list[tuple[int, ...]] | None = None, **o
     Under `jit` it only records the call. `options` are passed to the method. `shapes` are those of
     the results; with None they are those of the inputs.
     """
+    if "op" in options and (compressor := compressor_of_sums()):  # XLA calls in another thread.
+        options["compressor"] = compressor
     collective = _Collective(name, tuple(options.items()), tuple(flat.leaves), _job.size())
     call = HostCall(name, collective, None if shapes is None else tuple(shapes))
     return flat.tree_of(call(flat.arrays))

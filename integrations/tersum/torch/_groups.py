@@ -5,13 +5,12 @@ Control data uses this connection, because the user's group may accept GPU tenso
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import json
 import os
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -35,21 +34,6 @@ _with_first_job: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()  # defau
 def compiled() -> Any:
     """Returns the C++ extension of the backend "tersum", or None if it has not been loaded."""
     return getattr(sys.modules.get(f"{__package__}._backend"), "extension", None)
-
-
-@contextlib.contextmanager
-def exact_sums() -> Iterator[None]:
-    """Keeps TERSUM_SUM_COMPRESSOR from the calls that this thread makes on the backend "tersum".
-
-    Tersum's own calls of torch.distributed need it. Those of a Backend are always exact.
-    """
-    extension = compiled()
-    were_exact = extension and extension.set_exact_sums(True)
-    try:
-        yield
-    finally:
-        if extension:
-            extension.set_exact_sums(were_exact)
 
 
 def _compiled_backend_of(group: dist.ProcessGroup) -> Any:

@@ -197,6 +197,24 @@ def test_two_hosts_send_a_sixth_as_the_variables_say():
     assert_same(*run_on_hosts(count_bytes, backend=None, environment=variables))
 
 
+def sum_inside_and_outside_the_block(me):
+    @jax.jit
+    def sums(own):
+        with tersum.exact_sums():
+            kept = tj.all_reduce(own), tj.reduce_scatter(own)
+        return *kept, tj.all_reduce(own)
+
+    own, total = noise(me.rank, (40_000,)), noise(0, (40_000,)) + noise(1, (40_000,))
+    whole, part, lossy = sums(own)
+    assert_same([whole, part], [total, np.split(total, 2)[me.rank]])
+    assert not np.array_equal(lossy, total)
+
+
+def test_a_block_keeps_sums_exact_under_the_variable():
+    variables = {"TERSUM_SUM_COMPRESSOR": "preset:lean"}
+    job(sum_inside_and_outside_the_block, hosts="ab", environment=variables)
+
+
 def make_training():
     average = tj.average_gradients("topk:ratio=0.02+ef", momentum=0.9)
     optimizer = optax.MultiSteps(optax.chain(average, optax.sgd(0.1, 0.9)), 2)

@@ -1,5 +1,6 @@
 """What TERSUM_SUM_COMPRESSOR and TERSUM_COMPRESSOR reach in horovod.torch."""
 
+import tersum
 import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, rand, run, train
@@ -19,6 +20,15 @@ def sums(me):
     large, *others = hvd.grouped_allreduce([own, own[:16_000], own[:16_000], own.double()])
     assert is_lossy(large, total / 2)
     assert not any(is_lossy(one, total[: len(one)] / 2) for one in others)
+
+    leaf = own.clone().requires_grad_()
+    with tersum.exact_sums():
+        kept, handle = hvd.allreduce(leaf), hvd.allreduce_async_(own.clone())
+        assert not is_lossy(hvd.reducescatter(own, op=hvd.Sum), total.chunk(2)[me.rank])
+    kept.backward(own)
+    for exact in kept.detach(), leaf.grad, hvd.synchronize(handle):
+        assert not is_lossy(exact, total / 2)
+    assert is_lossy(hvd.allreduce(own), total / 2)
 
     batches = [rand(rank, 1, 4, 20_000) for rank in range(2)]
     normalized = hvd.SyncBatchNorm(20_000).to(me.device)(batches[me.rank].to(me.device))

@@ -4,6 +4,7 @@ import horovod.keras as hvd
 import keras
 import numpy as np
 import pytest
+import tersum
 
 hvd.init()
 VALUES = [np.random.default_rng(rank).standard_normal(20_000, np.float32) for rank in range(2)]
@@ -21,6 +22,12 @@ def test_large_sums_are_compressed_and_small_ones_are_not():
     assert error_of(hvd.allreduce(OWN[:16_000], op=hvd.Sum), TOTAL[:16_000]) == 0
 
 
+def test_a_block_keeps_sums_exact():
+    with tersum.exact_sums():
+        assert error_of(hvd.allreduce(OWN, op=hvd.Sum)) == 0
+        assert error_of(hvd.reducescatter(OWN, op=hvd.Sum), np.split(TOTAL, 2)[hvd.rank()]) == 0
+
+
 @pytest.mark.skipif(keras.backend.backend() != "tensorflow", reason="it is about TensorFlow")
 def test_in_a_graph_only_sums_and_their_gradients_are_compressed():
     import horovod.tensorflow as operations
@@ -30,11 +37,13 @@ def test_in_a_graph_only_sums_and_their_gradients_are_compressed():
     def gradients(x):
         with tf.GradientTape(persistent=True) as tape:
             tape.watch(x)
-            results = operations.allreduce(x), operations.broadcast(x, 0)
+            with tersum.exact_sums():
+                kept = operations.allreduce(x)
+            results = operations.allreduce(x), operations.broadcast(x, 0), kept
         return [tape.gradient(result, x, 2 * x) for result in results]
 
-    of_sum, of_broadcast = gradients(tf.constant(OWN))
-    assert 0.03 < error_of(of_sum) < 0.2
+    of_sum, of_broadcast, of_kept = gradients(tf.constant(OWN))
+    assert 0.03 < error_of(of_sum) < 0.2 and error_of(of_kept) == 0
     assert hvd.rank() == 1 or error_of(of_broadcast) == 0
 
 

@@ -3,10 +3,13 @@
 from types import SimpleNamespace
 
 import pytest
+import tersum
 import torch
 import torch.distributed as dist
 from tersum.torch import _groups, _replicas
 from tersum.torch._compressed import compressed_all_reduce
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.modules import _functions
 
 pytestmark = pytest.mark.on_gpus
@@ -97,7 +100,7 @@ def sum_under_the_variable(me):
     dist.all_reduce(wide := own.double())
     dist.all_reduce(small := own[:16_000].clone())
     _groups.all_reduce(_groups.backend_of(), of_tersum := own.clone())
-    with _groups.exact_sums():
+    with tersum.exact_sums():
         dist.all_reduce(kept := own.clone())
     for exact in wide, small, of_tersum, kept, sums_of_batch_norm(me):
         assert torch.equal(exact.float().cpu(), total[: len(exact)])
@@ -109,3 +112,18 @@ def sum_under_the_variable(me):
 def test_the_variable_reaches_the_programs_large_sums_and_none_of_tersums(job):
     environment = {"TERSUM_SUM_COMPRESSOR": "preset:lean"}
     assert torch.equal(*job(sum_under_the_variable, hosts="ab", environment=environment))
+
+
+def average_weights(me):
+    first, second = (torch.nn.Parameter(values(me.rank).to(me.device)) for _ in range(2))
+    average_parameters(iter([first]), None)  # It was imported before the backend was made.
+    second.grad = torch.zeros_like(second)
+    PeriodicModelAverager(period=2).average_parameters([second])
+    for weight in first, second:
+        assert torch.equal(weight.detach().cpu(), values(0) / 2 + values(1) / 2)
+    dist.all_reduce(lossy := values(me.rank).to(me.device))
+    assert error_of(lossy, values(0) + values(1)) > 0.03
+
+
+def test_pytorchs_averages_of_weights_stay_exact_under_the_variable(job):
+    job(average_weights, hosts="ab", environment={"TERSUM_SUM_COMPRESSOR": "preset:lean"})

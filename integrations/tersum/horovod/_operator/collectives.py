@@ -11,6 +11,7 @@ import numpy as np
 import tensorflow as tf  # type: ignore[import-not-found, import-untyped, unused-ignore]
 
 from tersum._library import NAMED_KINDS, OPERATORS
+from tersum._sums import compressor_of_sums
 
 from .. import _job
 from .._host.calls import type_code
@@ -84,7 +85,7 @@ def _add(call: Call, tensors: list[Any], name: str, suffix: str, origin: Any) ->
             per_iteration=int(is_graph and graphs.has_parallel_iterations()),
             per_caller=int(is_graph and not suffix and graphs.is_backward()),
             dtypes=dtypes,
-            compressor=call.compressor,
+            compressor=call.compressor or compressor_of_sums(),
         )
     if is_graph:
         for output, spec in zip([ticket, rows, *results], _specs(call, tensors)):

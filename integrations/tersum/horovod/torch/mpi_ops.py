@@ -8,6 +8,7 @@ import ctypes
 import torch
 
 from tersum import _library
+from tersum._sums import compressor_of_sums
 
 from .. import _job
 from .._basics import OPERATORS as _OPERATORS
@@ -93,7 +94,7 @@ class _AllReduce(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx, operation, name, op, scales, process_set, compressor, *tensors):
-        ctx.arguments = operation, op, scales, process_set, compressor
+        ctx.arguments = operation, op, scales, process_set, compressor or compressor_of_sums()
         return synchronize(start_allreduce(operation, tensors, [_empty_like(tensor) for tensor in tensors], name, op,
                                             scales, process_set, compressor=compressor))
 

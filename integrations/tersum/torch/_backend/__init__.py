@@ -5,15 +5,17 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import sys
 from typing import Any
 
-from ... import _patches
+from ... import _patches, _sums
 from ..._unused import is_lossy, note_sums
 from .._build import load
-from .._groups import exact_sums, job_name
+from .._groups import job_name
 from .._rendezvous import reconfigure_settings, rendezvous
 
 extension: Any = load()
+_sums.add_follower(extension.set_exact_sums)
 
 
 @functools.cache
@@ -27,10 +29,18 @@ def end_callbacks_at_exit(process: int) -> None:
     atexit.register(lambda: os.getpid() == process and extension.finish(16.0))
 
 
-def _exactly(function: Any, *arguments: Any) -> Any:
+def _exactly(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
     """Calls `function`, whose sums TERSUM_SUM_COMPRESSOR must not reach."""
-    with exact_sums():
-        return function(*arguments)
+    with _sums.exact_sums():
+        return function(*arguments, **keywords)
+
+
+def _exempt_frameworks() -> None:
+    """Keeps the frameworks' own sums of weights and statistics exact."""
+    for patch in _patches.EXACT_SUMS:
+        is_in_use = patch.module.partition(".")[0] in sys.modules
+        if is_in_use and not patch.is_active and patch.can_be_imported:
+            patch.add(_exactly)
 
 
 def create(options: Any) -> Any:
@@ -45,8 +55,8 @@ def create(options: Any) -> Any:
     extension.set_blocking_wait(blocks in ("1", "y", "yes", "t", "true"))
     end_callbacks_at_exit(os.getpid())
     note_sums()
-    if is_lossy("TERSUM_SUM_COMPRESSOR") and not _patches.SYNC_BATCH_NORM.is_active:
-        _patches.SYNC_BATCH_NORM.add(_exactly)
+    if is_lossy("TERSUM_SUM_COMPRESSOR"):
+        _exempt_frameworks()
     store, rank, size = options.store, options.group_rank, options.group_size
     name, ranks, timeout = options.group_id, options.global_ranks_in_group, options.timeout
     seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from ... import _devices, _torch_private
 from ..._names import without_wrappers
+from ..._sums import exact_sums
 from ..._tensors import add_rounded
 from .. import _groups
 from .._budget import Budget, budget_of
@@ -234,7 +235,7 @@ class _Backward:
             gradient.div_(module._gradient_predivide_factor)
         if unit.replicas is not None and gradient is not shard:
             scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-            with _groups.exact_sums():
+            with exact_sums():
                 scatter(shard, gradient, group=module.process_group)
             counters.count_dense(unit.shard_spread, gradient.nbytes - shard.nbytes)
             gradient = shard

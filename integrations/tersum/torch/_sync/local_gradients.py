@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ... import _patches
 from ..._output import Log
 from ..._private_names import OLDEST_FOR_ALL, require_release
-from .._groups import exact_sums
+from ..._sums import exact_sums
 from .._wrappers import is_deepspeed, left_off
 
 _log = Log()

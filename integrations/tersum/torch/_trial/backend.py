@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from ... import _devices, _settings
-from .._groups import exact_sums
+from ..._sums import exact_sums
 from . import common
 from .common import LONG_ENOUGH, NONE, Clock
 from .tersum import TersumSide
