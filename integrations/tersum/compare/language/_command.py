@@ -97,15 +97,30 @@ def _fingerprint(path: Path) -> str:
     return f"{path.name} ({digest.hexdigest()[:8]})"
 
 
+def _digest_of_task(options: argparse.Namespace) -> str:
+    """Returns a short hash of the batches and first weights of a user's task.
+
+    A process of its own runs that file, as it would for a training. Raises Failure if that fails.
+    """
+    options.output.mkdir(parents=True, exist_ok=True)
+    task = json.dumps({"model": options.model, "steps": options.steps or STEPS})
+    ranks = Ranks(1, f"{__package__}._digest", task, options.output / "ranks.log", VARIABLES)
+    said = {name: str(value) for event in ranks.events() for name, value in event.items()}
+    if "digest" not in said:
+        failure = said.get("failure") or ranks.last_words()
+        raise Failure(f"cannot load {options.model}: {failure} (its output is in {ranks.log})")
+    return said["digest"]
+
+
 def _settings(options: argparse.Namespace) -> dict[str, Any]:
     """Returns the settings that must be equal for two training runs to be comparable.
 
     They are Tersum's version, the model, the data, the device and the number of steps. A user's
-    file is identified by its name and a hash of its content.
+    file is identified by its name and a hash of its content, and its data by a hash of its batches.
     """
     model, data = options.model, f"the sources of Python {platform.python_version()}"
     if model not in FIRST_RATES:
-        model, data = _fingerprint(Path(model)), "its own data"
+        model, data = _fingerprint(Path(model)), f"its own data ({_digest_of_task(options)})"
     return {
         "version": tersum.__version__,
         "model": model,
