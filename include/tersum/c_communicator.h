@@ -226,7 +226,7 @@ TERSUM_API int tersum_work_on_complete(const tersum_work_t* work,
                                        void* context);
 
 /** The same on another thread, which may block, wait for other operations, and take locks. There are
- * as many threads as callbacks that block at a time. */
+ * a few threads, and one more whenever all of them block. It fails if no thread can start. */
 TERSUM_API int tersum_work_then(const tersum_work_t* work,
                                 void (*callback)(void* context, int code, const char* message),
                                 void* context);

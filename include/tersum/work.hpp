@@ -76,7 +76,7 @@ class Work {
   void on_complete(std::function<void(const Status&)> callback) const;
 
   /// The same on another thread, which may block, wait for other operations, and take locks. There
-  /// are as many threads as callbacks that block at a time.
+  /// are a few threads, and one more whenever all of them block. Error System if none can start.
   void then(std::function<void(const Status&)> callback) const;
 
  private:

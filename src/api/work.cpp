@@ -67,6 +67,7 @@ void WorkState::on_complete(std::function<void(const Status&)> callback) {
 }
 
 void WorkState::then(std::function<void(const Status&)> callback) {
+  runtime::Callbacks::instance().prepare();
   has_then_ = true;
   on_complete([callback = std::move(callback)](const Status& status) mutable {
     runtime::Callbacks::instance().run(

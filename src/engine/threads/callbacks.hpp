@@ -11,13 +11,16 @@
 
 namespace tersum::runtime {
 
-/// Runs callbacks in threads that wait for more work for a while, always one more than those that
-/// block: a callback may wait for another one. One for the process, never destroyed, because its
-/// threads may outlive static objects; a forked child gets its own. Any thread.
+/// Runs callbacks in a few threads. A callback may wait for another one, so one more thread stays
+/// idle, and joins in when the queue stands still. If no further thread can start, callbacks wait
+/// for a running one. One for the process, never destroyed, because its threads may outlive static
+/// objects; a forked child gets its own. Any thread.
 class Callbacks {
  public:
   static Callbacks& instance();
 
+  /// Before run(): starts the first thread, which stays. Error System if it cannot.
+  void prepare();
   /// Not any more once the process exits: what callbacks use may be gone then.
   void run(std::function<void()> callback);
   /// A callback is about to be given: finish() waits while the result lives.
@@ -26,12 +29,19 @@ class Callbacks {
   bool finish(std::chrono::milliseconds timeout);
 
  private:
+  using Clock = std::chrono::steady_clock;
+
+  /// Both need the mutex.
+  bool start_thread() noexcept;
+  /// False if this thread is not needed any more.
+  bool await_turn(std::unique_lock<std::mutex>& lock);
   void work();
 
   std::mutex mutex_;
   std::condition_variable given_, ended_;
   std::deque<std::function<void()>> waiting_;
-  std::size_t idle_ = 0;  ///< threads
+  Clock::time_point moved_;  ///< when the first of `waiting_` became the first
+  std::size_t threads_ = 0, busy_ = 0;
   std::size_t open_ = 0;  ///< callbacks that have not returned
 };
 

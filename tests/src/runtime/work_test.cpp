@@ -1,8 +1,10 @@
 // Work: waiting, callbacks, and handles that outlive what they came from.
 #include <gtest/gtest.h>
+#include <pthread.h>
 
 #include <atomic>
 #include <future>
+#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -225,6 +227,55 @@ TEST(WorkCallbacks, OfThenMayBlockAndWaitForEachOther) {
   });
   EXPECT_EQ(ended, 2 * kDeep);
   EXPECT_TRUE(finish_callbacks(kHang));
+}
+
+TEST(WorkCallbacks, OfThenShareAFewThreads) {
+  constexpr std::size_t kCallbacks = 2000;
+  World world = make_world(1);
+  const Work ended = world[0].barrier();
+  ended.wait();
+  std::promise<void> all_given;
+  const std::shared_future<void> go = all_given.get_future().share();
+  std::vector<std::thread::id> threads(kCallbacks);
+  for (std::thread::id& thread : threads) {
+    ended.then([&thread, go](const Status&) {
+      go.wait();
+      thread = std::this_thread::get_id();
+    });
+  }
+  all_given.set_value();
+  ASSERT_TRUE(finish_callbacks(kHang));
+  const std::set<std::thread::id> used(threads.begin(), threads.end());
+  EXPECT_FALSE(used.contains({}));
+  EXPECT_LT(used.size(), kCallbacks / 10);
+}
+
+TEST(WorkCallbacks, OfThenRunWhenNoFurtherThreadCanStart) {
+  World world = make_world(1);
+  const Work ended = world[0].barrier();
+  ended.wait();
+  ended.then([](const Status&) {});
+  ASSERT_TRUE(finish_callbacks(kHang));
+  pthread_attr_t usual, impossible;
+  pthread_getattr_default_np(&usual);
+  pthread_attr_init(&impossible);
+  pthread_attr_setstacksize(&impossible, std::size_t{1} << 60);
+  ASSERT_EQ(pthread_setattr_default_np(&impossible), 0);
+  std::promise<void> all_given;
+  const std::shared_future<void> go = all_given.get_future().share();
+  std::atomic<int> called{0};
+  for (int i = 0; i < 300; ++i) {
+    ended.then([&called, go](const Status&) {
+      go.wait();
+      ++called;
+    });
+  }
+  all_given.set_value();
+  EXPECT_TRUE(finish_callbacks(kHang));
+  pthread_setattr_default_np(&usual);
+  pthread_attr_destroy(&usual);
+  pthread_attr_destroy(&impossible);
+  EXPECT_EQ(called, 300);
 }
 
 TEST(WorkCallbacks, OfThenCanBeWaitedFor) {

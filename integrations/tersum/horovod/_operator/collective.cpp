@@ -57,7 +57,9 @@ class Call {
       observe(call->name_.c_str(), call->node_.kind, call->work_.get());
     // Not on the engine's thread, since TensorFlow may run further nodes in the callback.
     tersum_work_t* work = call->work_.get();
-    library.work_then(work, on_end, call.release());
+    Call* const own = call.release();
+    if (library.work_then(work, on_end, own) != TERSUM_OK)  // There is no other thread.
+      library.work_on_complete(work, on_end, own);
   }
 
  private:
