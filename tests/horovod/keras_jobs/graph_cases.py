@@ -174,6 +174,27 @@ def test_two_gradients_of_one_call_do_not_mix(nest):
         assert floats(step()) == [1, 100]
 
 
+def test_eager_calls_keep_no_memory_for_their_names():
+    def resident_after(steps):
+        for step in steps:
+            assert hvd.allreduce(tf.ones(1), name=f"loss.{step}") == 1
+        with open("/proc/self/statm") as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+    before = resident_after(range(100))
+    assert resident_after(range(100, 1100)) - before < 10e6  # A kernel for each would take 40 MB.
+
+
+def test_named_eager_calls_have_gradients_in_the_same_order_only():
+    x = tf.constant(1.0 + RANK)
+    with tf.GradientTape(persistent=True) as tape:
+        tape.watch(x)
+        results = [hvd.allreduce(x * x, name="square") for _ in range(2)]
+    assert tape.gradient(results[0], x) == 2 * x
+    with pytest.raises(tf.errors.OpError, match=r"allreduce\.square\.gradient"):
+        tape.gradient(results[RANK], x)
+
+
 def test_eager_gradients_in_different_orders_are_refused():
     x = tf.Variable(1.0)
     with tf.GradientTape(persistent=True) as tape:

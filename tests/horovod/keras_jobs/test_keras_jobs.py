@@ -51,7 +51,7 @@ def test_fit_and_a_tape_train_like_one_process():
     chosen += " or each_wrapping or only_some_have or after_any_loading or methods_of_a_tape"
     chosen += " or (the_last_layer and not True)"
     chosen += " or (for_summed and graph) or (may_shift and eager) or a_second_model"
-    chosen += " or a_saver_keeps or a_tape_sends_8_bits"
+    chosen += " or a_saver_keeps or a_tape_sends_8_bits or no_memory_for_their_names"
     assert_cases_pass(*OF_KERAS, *OF_TENSORFLOW, "-k", chosen)
 
 

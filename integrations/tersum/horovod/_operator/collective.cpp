@@ -3,6 +3,7 @@
 #include <array>
 #include <atomic>
 #include <numeric>
+#include <utility>
 
 #include "kernel.hpp"
 
@@ -10,6 +11,7 @@ namespace tersum::tensorflow {
 namespace {
 
 constexpr int kJoin = -1;  // a kind beside those of tersum_named_kind_t
+constexpr std::size_t kRecentNames = 4096;
 enum Input : int { kOrigin, kScales, kSplits, kFirstTensor };
 enum Output : int { kTicket, kRows, kFirstResult };
 
@@ -33,6 +35,7 @@ struct Node {
         option(int_attribute(node, "option")),
         process_set(int_attribute(node, "process_set")),
         per_iteration(int_attribute(node, "per_iteration") != 0),
+        has_eager_name(int_attribute(node, "N") != 0),
         dtypes(list_attribute(node, "dtypes")) {
     if (int_attribute(node, "per_caller") != 0) suffix += callers_of(node);
   }
@@ -41,7 +44,7 @@ struct Node {
   int kind;
   int option;  // the reduction, the root as a rank of the whole job, or join()'s `everything`
   int process_set;
-  bool per_iteration;
+  bool per_iteration, has_eager_name;
   std::vector<std::int32_t> dtypes;
 };
 
@@ -79,7 +82,8 @@ class Call {
   void submit() {
     const auto origin = values_of<std::int64_t>(run_.input(kOrigin));
     number_ = origin.at(0);
-    name_ = node_.call + (number_ > 1 ? "#" + std::to_string(number_) : "") + node_.suffix;
+    name_ = node_.call + eager_name() + (number_ > 1 ? "#" + std::to_string(number_) : "") +
+            node_.suffix;
     if (node_.per_iteration)
       name_ += " in iteration " + std::to_string(tf.GetIterId(run_.context())) + " of loop " +
                std::to_string(tf.GetFrameId(run_.context()));
@@ -112,6 +116,13 @@ class Call {
     check(node_.kind == kJoin ? library.named_join(set_->calls, node_.option, &work)
                               : library.named_start(set_->calls, &call, &work));
     work_.reset(work);
+  }
+
+  std::string eager_name() const {
+    if (!node_.has_eager_name) return {};
+    const int index = kFirstTensor + static_cast<int>(node_.dtypes.size());
+    const auto letters = values_of<char>(run_.input(index));
+    return {letters.begin(), letters.end()};
   }
 
   std::vector<tersum_named_tensor_t> take_tensors() {
@@ -176,8 +187,13 @@ class Call {
   /// Returns how many calls have had this name. All ranks count alike.
   std::int64_t count_success() const {
     const std::lock_guard lock(job().mutex);
-    if (node_.kind == kJoin) set_->successes.clear();  // A rank that has joined has missed calls.
-    return node_.per_iteration ? 0 : ++set_->successes[name_];
+    Successes& counts = set_->successes;
+    if (node_.kind == kJoin) counts = {};  // A rank that has joined has missed calls.
+    if (node_.per_iteration) return 0;
+    if (!node_.has_eager_name) return ++counts.lasting[name_];
+    if (counts.recent.size() >= kRecentNames) counts.older = std::exchange(counts.recent, {});
+    counts.recent.insert(counts.older.extract(name_));
+    return ++counts.recent[name_];
   }
 
   std::int64_t last_value() const {
@@ -203,21 +219,24 @@ class Call {
 // per_caller: for a backward function, which gets no number from its caller. The name tells the
 //     callers apart.
 // origin: the call's number among those of its name, or the ticket of the call whose gradient it is.
+// eager_name: none, or the rest of the name after `call`. TensorFlow keeps a kernel for each value
+//     of an attribute, and a program may name each eager call anew.
 // ticket: that number; how often the name has been used; and this rank's index in the process set,
 //     or after join() the rank that was last.
 // rows: for each tensor that changes its shape, the rows of each rank.
 Operation collective_operation() {
-  return {"TersumCollective",
-          {"call: string", "suffix: string", "kind: int", "option: int", "process_set: int",
-           "per_iteration: int", "per_caller: int", "dtypes: list(int)", "T: list(type) >= 0",
-           "compressor: string = 'none'"},
-          {"origin: int64", "scales: double", "splits: int64", "tensors: T"},
-          {"ticket: int64", "rows: int64", "results: T"},
-          [](Construction* node) -> void* { return new Node(node); },
-          [](void* node, Context* context, Done* done) {
-            Call::start(std::make_unique<Call>(*static_cast<Node*>(node), Run(context, *done)));
-          },
-          [](void* node) { delete static_cast<Node*>(node); }};
+  return {
+      "TersumCollective",
+      {"call: string", "suffix: string", "kind: int", "option: int", "process_set: int",
+       "per_iteration: int", "per_caller: int", "dtypes: list(int)", "T: list(type) >= 0",
+       "compressor: string = 'none'", "N: int >= 0 = 0"},
+      {"origin: int64", "scales: double", "splits: int64", "tensors: T", "eager_name: N * uint8"},
+      {"ticket: int64", "rows: int64", "results: T"},
+      [](Construction* node) -> void* { return new Node(node); },
+      [](void* node, Context* context, Done* done) {
+        Call::start(std::make_unique<Call>(*static_cast<Node*>(node), Run(context, *done)));
+      },
+      [](void* node) { delete static_cast<Node*>(node); }};
 }
 
 /// From now on `function` hears of each call that has started. It may be null.

@@ -64,8 +64,15 @@ def _specs(call: Call, tensors: list[Any]) -> list[Any]:
     return [*heads, *map(spec_of, tensors)]
 
 
-def _add(call: Call, tensors: list[Any], name: str, suffix: str, origin: Any) -> Outcome:
-    """Runs the operation, or adds it to the graph."""
+def _add(
+    call: Call,
+    tensors: list[Any],
+    name: str,
+    suffix: str,
+    origin: Any,
+    eager_name: Sequence[Any] = (),
+) -> Outcome:
+    """Runs the operation, or adds it to the graph. collective.cpp describes the arguments."""
     is_graph = not tf.executing_eagerly()
     try:
         dtypes = [type_code(np.dtype(tensor.dtype.as_numpy_dtype).name) for tensor in tensors]
@@ -77,6 +84,7 @@ def _add(call: Call, tensors: list[Any], name: str, suffix: str, origin: Any) ->
             tf.convert_to_tensor(call.scales, tf.float64),
             tf.cast(call.splits, tf.int64),
             tensors,
+            list(eager_name),
             call=name,
             suffix=suffix,
             kind=_KINDS[call.kind],
@@ -130,7 +138,10 @@ def run(call: Call, tensors: Sequence[Any], name: str | None) -> Outcome:
     if tf.executing_eagerly():
         # It ends before the next one begins, so all calls without a name can share one. Ranks
         # that make different calls then get an error at once.
-        return _add(call, inputs, "noname" if name is None else f"{operation}.{name}", "", 1)
+        if name is None:
+            return _add(call, inputs, "noname", "", 1)
+        letters = np.frombuffer(f".{name}".encode(), np.uint8)
+        return _add(call, inputs, operation, "", 1, [letters])
     graphs.refuse_xla()
     if graphs.is_saving():
         return _stand_in(call, inputs)
@@ -153,7 +164,8 @@ def _run_for_gradient(node: Any, call: Call, tensors: list[Any]) -> list[Any]:
     suffix = _text(node, "suffix") + (".gradient" if count == 1 else f".gradient#{count}")
     if graphs.is_saving():
         return _stand_in(call, tensors).results
-    return _add(call, tensors, _text(node, "call"), suffix, ticket).results
+    eager_name = node.inputs[len(node.inputs) - node.get_attr("N") :]
+    return _add(call, tensors, _text(node, "call"), suffix, ticket, eager_name).results
 
 
 @tf.RegisterGradient("TersumCollective")  # type: ignore[misc, untyped-decorator, unused-ignore]
@@ -186,4 +198,4 @@ def _gradient(node: Any, _ticket: Any, _rows: Any, *given: Any) -> list[Any]:
         factor = scales[0] * scales[1] * ranks
         scaled = [part * tf.cast(factor, part.dtype) for part in upstream]
         gradients = backward(Call("all_gather", average.process_set), scaled)
-    return [None, None, None, *gradients]
+    return [None, None, None, *gradients, *[None] * node.get_attr("N")]

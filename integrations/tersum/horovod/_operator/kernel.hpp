@@ -82,13 +82,20 @@ class Run {
   Done done_;  // A copy, since TensorFlow's own lies on the stack of the kernel's caller.
 };
 
+/// By name, how many calls have succeeded since the last join().
+struct Successes {
+  using Counts = std::map<std::string, std::int64_t>;
+  Counts lasting;
+  /// Of the names that eager calls were given. One is forgotten after thousands of others.
+  Counts recent, older;
+};
+
 /// A process set of which this rank is a member.
 struct ProcessSet {
   tersum_named_t* calls = nullptr;
   std::vector<int> ranks;  ///< in the whole job
   std::size_t own = 0;     ///< this rank's index in `ranks`
-  /// By name, how many calls have succeeded since the last join().
-  std::map<std::string, std::int64_t> successes;
+  Successes successes;
 };
 
 /// The process sets of the present job, by their ids. Nodes look theirs up in each run, so a graph
