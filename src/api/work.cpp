@@ -3,6 +3,7 @@
 #include <cstdlib>
 #include <utility>
 
+#include "src/base/followers.hpp"
 #include "src/engine/threads/callbacks.hpp"
 #include "src/engine/engine.hpp"
 #include "src/engine/stream_wait.hpp"
@@ -21,6 +22,7 @@ void WorkState::complete(const Status& status) noexcept {
   {
     std::lock_guard lock(mutex_);
     if (done_.load(std::memory_order_relaxed)) return;
+    followers::note(status);  // before the program can hear of it and exit
     if (has_then_) announced = runtime::Callbacks::instance().announce();
     status_ = status;
     set_stage(status.is_ok() ? Stage::Done : Stage::Failed);

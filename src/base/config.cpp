@@ -17,6 +17,7 @@
 #include "compressors/plugins.hpp"
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
+#include "src/base/followers.hpp"
 #include "src/base/launcher_board.hpp"
 #include "src/base/log.hpp"
 #include "src/base/rethrow.hpp"
@@ -161,7 +162,8 @@ const std::vector<SettingRow>& table() {
 constexpr auto kOtherVariables = std::to_array<std::string_view>(
     {"TERSUM_AUTO", "TERSUM_TORCH_SYNC", "TERSUM_TORCH_OVERLAP", "TERSUM_TORCH_WEIGHTS",
      "TERSUM_TORCH_ACCUMULATION", "TERSUM_TORCH_ALL_CALLS", "TERSUM_CHECK_REPLICAS",
-     board::kListenVariable, board::kJoinVariable, board::kVariable, board::kMayFoundVariable});
+     board::kListenVariable, board::kJoinVariable, board::kVariable, board::kMayFoundVariable,
+     followers::kVariable});
 
 /// Only the Python package and tersum-info refuse a misspelt name with this prefix.
 constexpr std::string_view kTorchPrefix = "TERSUM_TORCH_";

@@ -112,7 +112,7 @@ int run_part(const Message& start, JobOptions options, Inbox& inbox) try {
 } catch (const std::exception& error) {
   const std::string line = "tersum-run: " + own_host_name() + ": " + error.what() + "\n";
   std::cout << encode({{"type", "output"}, {"stream", Stream::Error}, {"lines", to_bytes(line)}})
-            << encode({{"type", "failed"}, {"code", 1}}) << std::flush;
+            << encode({{"type", "failed"}, {"code", 1}, {"follows", false}}) << std::flush;
   return 1;
 }
 

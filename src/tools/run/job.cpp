@@ -1,6 +1,7 @@
 #include "src/tools/run/job.hpp"
 
 #include <signal.h>
+#include <sys/mman.h>
 #include <sys/random.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -15,6 +16,7 @@
 #include <optional>
 #include <system_error>
 
+#include "src/base/followers.hpp"
 #include "src/tools/run/child.hpp"
 #include "src/tools/run/elastic.hpp"
 #include "src/tools/run/family.hpp"
@@ -74,6 +76,7 @@ class Job {
       : options_(options), part_(std::move(part)), shared_memory_(shared_memory) {}
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
+  ~Job() { ::close(followers_); }
 
   int run();
 
@@ -94,12 +97,13 @@ class Job {
   void forward(int signal);
   bool reap();
   void on_exit(int rank, int wait_status);
-  bool is_first_failure(bool killed) const;
+  bool is_first_failure(bool killed, bool follows) const;
+  bool is_follower(int rank) const;
   void advance();
   void enter(Stage stage, Clock::duration until_next);
   bool any_running() const;
   void say(const std::string& text) { relay_.say(part_.inbox ? part_.name + ": " + text : text); }
-  void set_failure(int code);
+  void set_failure(int code, bool follows = false);
   /// The number of ranks on the first `hosts` hosts.
   int ranks_before(std::size_t hosts) const {
     return std::accumulate(part_.layout.data(), part_.layout.data() + hosts, 0);
@@ -119,7 +123,8 @@ class Job {
   std::optional<Clock::time_point> next_stage_;
   int interrupts_ = 0;
   int exit_code_ = 0;
-  bool first_was_killed_ = false;
+  bool first_was_killed_ = false, first_has_followed_ = false;
+  const int followers_ = ::memfd_create(followers::kFileName, MFD_CLOEXEC);
   Clock::time_point first_failure_{};
   Activity activity_;
   Clock::time_point last_look_{};
@@ -205,6 +210,8 @@ void Job::place(int rank, ChildOptions& child) const {
     set(kTorchPlace[i], place[i]);
     if (!options_.horovod.empty()) set(kHorovodPlace[i], place[i]);
   }
+  const std::string path = "/proc/" + std::to_string(::getpid()) + "/fd/";
+  child.environment.emplace_back(followers::kVariable, path + std::to_string(followers_));
   if (options_.horovod.empty()) return;
   const auto has_this_local_rank = [rank](int ranks) { return ranks > rank; };
   const int* const hosts = part_.layout.data();
@@ -272,7 +279,9 @@ void Job::on_message(const Message& message) {
   if (type == "hold") relay_.hold(message.at("stream"), message.at("is_held"));
   if (type == "finished" && slots_) slots_->finish();
   if (type == "lost" && replaces()) slots_->on_loss_everywhere();
-  if (type != "failed" || stage_ != Stage::Running || !any_running()) return;
+  if (type != "failed") return;
+  first_has_followed_ = message.at("follows");
+  if (stage_ != Stage::Running || !any_running()) return;
   exit_code_ = 1;
   first_failure_ = last_active_ = Clock::now();
   enter(Stage::Grace, options_.grace);
@@ -284,9 +293,10 @@ void Job::abandon() {
   if (stage_ != Stage::Over) enter(Stage::Killed, kTermToKill);
 }
 
-void Job::set_failure(int code) {
+void Job::set_failure(int code, bool follows) {
   exit_code_ = code;
-  relay_.send({{"type", "failed"}, {"code", code}});
+  first_has_followed_ = follows;
+  relay_.send({{"type", "failed"}, {"code", code}, {"follows", follows}});
 }
 
 void Job::on_signal(int signal) {
@@ -341,11 +351,15 @@ void Job::on_exit(int rank, int wait_status) {
                                        " (" + ::strsignal(WTERMSIG(wait_status)) + ")"
                                  : "exited with code " + std::to_string(code);
   if (slots_) return replaces() ? slots_->on_exit(rank, wait_status, code, how) : void();
-  if (code == 0 || !is_first_failure(killed)) return;
-  set_failure(code);
+  const bool follows = !killed && is_follower(rank);
+  if (code == 0 || !is_first_failure(killed, follows)) return;
+  const char* const order = follows           ? " after another rank had ended"
+                            : exit_code_ != 0 ? ", and was the first to fail"
+                                              : "";
+  set_failure(code, follows);
   first_was_killed_ = killed;
   const bool ending = any_running() && stage_ == Stage::Running;
-  say("rank " + std::to_string(global(rank)) + " " + how +
+  say("rank " + std::to_string(global(rank)) + " " + how + order +
       (ending ? "; the others have " + std::to_string(options_.grace.count()) + " ms to finish"
               : ""));
   if (stage_ != Stage::Running) return;
@@ -353,10 +367,17 @@ void Job::on_exit(int rank, int wait_status) {
   enter(Stage::Grace, options_.grace);
 }
 
+bool Job::is_follower(int rank) const {
+  char mark = 0;
+  return ::pread(followers_, &mark, 1, global(rank)) == 1 && mark != 0;
+}
+
 /// A dying process closes its connections before it counts as dead, so the ranks that notice may
-/// end before it. Of those that end within a moment, one that was killed is the cause.
-bool Job::is_first_failure(bool killed) const {
+/// end before it. Of those that end within a moment, one that was killed is the cause. So is one
+/// that fails by itself after only followers have, however long it has taken to clean up.
+bool Job::is_first_failure(bool killed, bool follows) const {
   if (exit_code_ == 0) return true;
+  if (first_has_followed_ && !follows && stage_ == Stage::Grace) return true;
   return killed && !first_was_killed_ && stage_ == Stage::Grace &&
          Clock::now() - first_failure_ < kMoment;
 }

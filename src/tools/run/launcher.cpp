@@ -73,7 +73,7 @@ class Launcher {
   std::string fault_of(const Agent& agent) const;
   void check_deadlines();
   void check_state();
-  void fail(int code);
+  void fail(int code, bool follows);
   void abort();
   void send_all(const Message& message);
   bool any_running() const;
@@ -90,6 +90,7 @@ class Launcher {
   std::optional<Clock::time_point> kill_at_;
   int exit_code_ = 0, interrupts_ = 0;
   bool has_started_ = false, has_finished_host_ = false;
+  bool first_has_followed_ = false;
   Ending ending_;
 };
 
@@ -169,7 +170,7 @@ void Launcher::on_message(Agent& agent, const Message& message) {
     if (!had_finished && ending_.has_finished()) send_all({{"type", "finished"}});
   } else if (type == "failed") {
     agent.is_explained = true;
-    fail(message.at("code"));
+    fail(message.at("code"), message.at("follows"));
   }
 }
 
@@ -206,7 +207,7 @@ void Launcher::reap() {
     const int code = WIFSIGNALED(status) || status == 0 ? kHostLost : WEXITSTATUS(status);
     ending_.add(agent.reached, code);  // its ranks have ended with it
     if (!agent.is_explained && !kill_at_) explain_end(agent.host.name, code);
-    fail(code);
+    fail(code, first_has_followed_);
   }
 }
 
@@ -267,17 +268,18 @@ void Launcher::check_state() {
 }
 
 /// The first failure gives the exit code. But a rank that was killed may be reported a moment after
-/// those that have missed it.
-void Launcher::fail(int code) {
-  if (exit_code_ != 0) {
+/// those that have missed it, and one that cleans up may end long after its followers.
+void Launcher::fail(int code, bool follows) {
+  if (exit_code_ != 0 && !(first_has_followed_ && !follows)) {
     const bool is_late_report = has_started_ && Clock::now() - first_failure_ < kLateReport;
     if (exit_code_ < 128 && code > 128 && is_late_report) exit_code_ = code;
     return;
   }
   exit_code_ = code;
+  first_has_followed_ = follows;
   first_failure_ = Clock::now();
   if (!has_started_) return abort();
-  if (!job_.elastic) send_all({{"type", "failed"}});
+  if (!job_.elastic) send_all({{"type", "failed"}, {"follows", follows}});
 }
 
 /// The end of its input makes an agent kill its ranks. Hosts that are not ready have none.
