@@ -304,7 +304,7 @@ void Engine::remove_group(std::uint32_t id, const std::string& reason) {
   // Here, or on a peer that waits for a call that will not come.
   const bool pending = !of_group(tables_.active, id).empty() || !unread.empty();
   const bool is_news = !pending && group->failure().is_ok();
-  fail_group(*group, status, pending);
+  pending ? failures_->close_group(*group, status) : fail_group(*group, status, false);
   for (std::uint64_t operation : unread) forget(id, operation);
   tables_.groups.erase(id);
   if (id & kMeetingBit) return;  // those ids may come again
@@ -389,6 +389,7 @@ void Engine::retire(Operation& operation) noexcept {
   operation.body_ = nullptr;
   operation.on_end = nullptr;
   retired_.push_back(std::move(self));
+  failures_->look_at_closing();
 }
 
 }  // namespace tersum::runtime

@@ -116,8 +116,8 @@ class Engine final : private transport::Listener,
 
   /// From here on the group hears of arrivals and failures, also of those that came before.
   void add_group(std::shared_ptr<Group> group);
-  /// What is pending there, on all ranks, fails with Aborted: "rank 2 <reason>". If all operations
-  /// of the group linger, it stays until they have ended.
+  /// What is pending there, on all ranks, fails with Aborted: "rank 2 <reason>", but for collectives
+  /// that have ended here. If all operations of the group linger, it stays until they have ended.
   void remove_group(std::uint32_t id, const std::string& reason = Farewell().reason);
   /// Sets the heartbeat timeout to the longest timeout of the groups that lead timeouts, but not
   /// below the library's default.

@@ -69,9 +69,36 @@ void FailurePropagator::fail_operation(Group& group, const transport::Key& key,
   for (auto& operation : concerned) operation->fail(status);
   if (concerned.empty() && !group.has_started(key)) group.doomed.emplace(key, status);
   group.on_operation_failed(key, status);
+  look_at_closing();
 }
 
 void FailurePropagator::fail_group(Group& group, const Status& status, bool tell_others) {
+  end_group(group, status, tell_others ? std::optional<std::uint64_t>(0) : std::nullopt);
+}
+
+void FailurePropagator::close_group(Group& group, const Status& status) {
+  end_group(group, status, first_open(group));
+}
+
+/// The number of the first collective that has not ended here.
+std::uint64_t FailurePropagator::first_open(const Group& group) const {
+  std::uint64_t first = group.next_operation;
+  for (const auto& [key, operation] : of_group(tables_.active, group.id()))
+    first = std::min(first, key.operation);
+  return first;
+}
+
+void FailurePropagator::look_at_closing() {
+  if (closing_.empty()) return;
+  engine_.submit(make_command([this, notices = std::exchange(closing_, {})] {
+    for (const auto& [key, status] : notices) apply_notice(key, status);
+  }));
+}
+
+/// With `tell_from` the others get a notice, whose slice is that number. They apply it when their
+/// collectives before that one have ended.
+void FailurePropagator::end_group(Group& group, const Status& status,
+                                  std::optional<std::uint64_t> tell_from) {
   if (!group.set_failure(status)) return;
   if (status.code() == Code::Timeout || status.code() == Code::PeerLost) alarm_->complete(status);
   if (status.rank() != rank_ && !std::ranges::count(blamed_, status.rank(), &Status::rank))
@@ -80,7 +107,10 @@ void FailurePropagator::fail_group(Group& group, const Status& status, bool tell
   for (const auto& [key, operation] : of_group(tables_.active, group.id()))
     concerned.push_back(operation);
   const transport::Key everything{group.id(), 0, kWholeGroup, 0};
-  if (tell_others) tell(group, everything, status);
+  if (tell_from) {
+    const auto first = static_cast<std::uint32_t>(std::min<std::uint64_t>(*tell_from, UINT32_MAX));
+    tell(group, {group.id(), first, kWholeGroup, 0}, status);
+  }
   for (auto& operation : concerned) {
     if (operation->awaits_verdict_) {
       operation->awaits_verdict_ = false;
@@ -137,7 +167,7 @@ void FailurePropagator::miss_peer(std::shared_ptr<Group> group, const transport:
       [this, timer, group = std::move(group), key, rank](const boost::system::error_code& error) {
         if (error) return;
         if (engine_.has_unread_notices()) return miss_peer(group, key, rank);
-        fail_group(*group, has_left(*group, key, rank), true);
+        close_group(*group, has_left(*group, key, rank));
       });
 }
 
@@ -246,7 +276,9 @@ void FailurePropagator::apply_notice(const transport::Key& key, const Status& st
     return;
   }
   auto group = it->second;
-  if (key.operation == kWholeGroup) {
+  if (key.operation == kWholeGroup && first_open(*group) < key.slice) {
+    closing_.emplace_back(key, status);
+  } else if (key.operation == kWholeGroup) {
     fail_group(*group, status, false);
   } else if (status.code() == Code::Mismatch && status.message().contains(kYourSpec)) {
     complete_mismatch(*group, key, status.message());

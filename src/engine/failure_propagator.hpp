@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <unordered_map>
 #include <utility>
@@ -28,6 +29,11 @@ class FailurePropagator {
   void fail_operation(Group& group, const transport::Key& key, const Status& status,
                       bool tell_others);
   void fail_group(Group& group, const Status& status, bool tell_others);
+  /// The same because a member has closed the group or left. The others are told, but first finish
+  /// the collectives that have ended here: these need nothing more of this rank.
+  void close_group(Group& group, const Status& status);
+  /// Something has ended that a notice of close_group() may wait for.
+  void look_at_closing();
   /// Fails all groups, also those that are added later. The first cause stays.
   void fail_job(const Status& cause);
   /// The group's member `peer` makes another call than `operation`. If this rank lacks the peer's
@@ -74,6 +80,8 @@ class FailurePropagator {
   Status has_left(const Group& group, const transport::Key& key, int rank) const;
 
  private:
+  void end_group(Group& group, const Status& status, std::optional<std::uint64_t> tell_from);
+  std::uint64_t first_open(const Group& group) const;
   void miss_peer(std::shared_ptr<Group> group, const transport::Key& key, int rank);
   void confirm_suspicion();
   void apply_notice(const transport::Key& key, const Status& status);
@@ -87,6 +95,7 @@ class FailurePropagator {
   boost::asio::steady_timer verdict_timer_;
   const std::shared_ptr<WorkState> alarm_ = std::make_shared<WorkState>();
   std::vector<std::pair<transport::Key, Status>> early_notices_;  ///< for groups not added yet
+  std::vector<std::pair<transport::Key, Status>> closing_;  ///< notices that wait for collectives
   std::unordered_map<int, Clock::time_point> left_;
   std::vector<Status> blamed_;  ///< why groups have failed here, the first time by each other rank
   Status job_failure_;

@@ -185,8 +185,7 @@ void StallMonitor::look_at_waiting(Operation& operation, Clock::duration waited)
     const auto left = failures_.left().find(group.world(member));
     if (left == failures_.left().end()) continue;
     if (now - std::max(left->second, operation.started_) < kLeaveGrace) continue;
-    return failures_.fail_group(group, failures_.has_left(group, operation.key_, left->first),
-                                true);
+    return failures_.close_group(group, failures_.has_left(group, operation.key_, left->first));
   }
   // Slow is not stalled.
   if (std::exchange(operation.transfers_seen_, operation.transfers_ended_) !=

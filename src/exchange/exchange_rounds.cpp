@@ -42,7 +42,7 @@ std::optional<scheduler::Time> round_trip(transport::Transport& transport,
 
 /// Tells the rounds what their peers have started and what has failed. Operations are rounds; all
 /// slices of a round fail together. Outlived by its owner as far as callbacks go: the engine drops
-/// the group before the owner is destroyed.
+/// the group before the owner is destroyed. Its next_operation is the first round that is not over.
 class ExchangeRounds::RoundGroup final : public runtime::Group {
  public:
   RoundGroup(ExchangeRounds& owner, std::uint32_t id, const Group& parent)
@@ -160,7 +160,7 @@ void ExchangeRounds::count(ExchangeStatistics& statistics) const noexcept {
 void ExchangeRounds::begin_round(std::uint64_t round, std::uint64_t step) {
   if (round != round_) engine().forget(group_->id(), round_);
   std::erase_if(group_->doomed, [&](const auto& entry) { return entry.first.operation < round; });
-  round_ = round;
+  group_->next_operation = round_ = round;
   step_ = step;
   failure_ = Status::ok();
   finite_ = true;
@@ -395,7 +395,9 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     if (!slices_[slice].second_half) end_first_half();
     if (link_credit_ && slices_to_end_ == 1) fit_credit();
   }
-  if (status.is_ok() && --slices_to_end_ == 0 && plan_->counts_steps) {
+  const bool is_last = status.is_ok() && --slices_to_end_ == 0;
+  if (is_last) group_->next_operation = round_ + 1;
+  if (is_last && plan_->counts_steps) {
     // Where hosts have several ranks, what these hand each other is dense, and costs next to nothing.
     const runtime::HostLayout& hosts = plan_->hosts;
     const std::uint64_t sent = hosts.is_nested() ? group_->link_sent_bytes : group_->sent_bytes;
@@ -428,6 +430,7 @@ void ExchangeRounds::fail_round(std::uint64_t round, const Status& status) {
   }
   if (round < round_ || !failure_.is_ok() || slices_to_end_ == 0) return;
   failure_ = status;
+  group_->next_operation = round_ + 1;
   if (memory_->device() != nullptr) memory_->device()->abort();
   scheduler_.reset();
   engine().forget(group_->id(), round_);

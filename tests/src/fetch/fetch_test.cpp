@@ -153,7 +153,7 @@ TEST(Fetch, TheOtherRanksMayBeAnywhere) {
     std::optional<Residuals> residuals(exchange->state());
     run_steps(*exchange, rank, 1);
     submit_all(*exchange, last);
-    exchange->wait_all();
+    EXPECT_NO_THROW(exchange->wait_all());  // The others would wait at the latch for ever.
     if (rank == 0 || rank == 2) exchange->commit();
     if (rank == 2) exchange->scale_residuals(kFactor);
     if (rank == 2) submit_all(*exchange, next);
