@@ -61,6 +61,25 @@ TEST(SavedTable, MayHaveRowsThatAreNoGradients) {
   EXPECT_EQ(rows_of("name,numel,gap_us\nhead,8,0\ntotal,4,0\n").size(), 2u);  // not the sum
 }
 
+TEST(SavedTable, MayEndWithATotalInAnyLanguage) {
+  const std::string three = "name;numel;gap_us\na;1000;0,3\nb;200;0,3\nc;30;10,3\n";
+  for (const char* total : {"Summe;1230;10,9", "Ergebnis;1.230;11,0", ";1230;10,9", "x;1230"}) {
+    std::string remark;
+    EXPECT_EQ(parse_table(three + total, "step.csv", false, &remark).size(), 3u) << total;
+    EXPECT_THAT(remark, testing::HasSubstr("line 5: the row")) << total;
+  }
+  for (const char* gradient : {"d;1230;0,3", "d;1231;10,9"})
+    EXPECT_EQ(rows_of(three + gradient).size(), 4u) << gradient;
+}
+
+TEST(SavedTable, NamesASumOfFewRows) {
+  expect_refusal("name,numel,gap_us\na,1,5\nb,2,5\nSumme,3,10\n", "the row 'Summe' is ambiguous");
+  std::string remark;
+  EXPECT_EQ(parse_table("name,numel,gap_us\na,1,5\nb,1,5\n", "step.csv", false, &remark).size(),
+            2u);
+  EXPECT_THAT(remark, testing::HasSubstr("the row 'b' equals the one above"));
+}
+
 TEST(SavedTable, MayWriteNumbersInOtherWays) {
   for (const char* text : {
            "name,numel,gap_us\nhead,4096000.0,.5\nbody,+512,1.5E+03\n",

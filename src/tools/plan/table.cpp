@@ -16,6 +16,7 @@ namespace {
 constexpr std::string_view kSeparators = ",;\t|";
 constexpr int kMostRowsAboveHeader = 100;
 constexpr double kLargestNumber = 1e12;
+constexpr double kRoundingOfTimes = 0.02;  // A spreadsheet adds digits that it does not show.
 
 /// The cells in lower case, with one underscore between their words.
 std::vector<std::string> column_names(const CsvRow& row) {
@@ -57,6 +58,19 @@ std::vector<double> leading_numbers(const std::vector<CsvRow>& rows,
     }
   }
   return numbers;
+}
+
+/// Whether the last row has the sum of the others, with a relative `tolerance`.
+bool ends_with_sum(const std::vector<CsvRow>& rows, const Table::NumberColumn& column,
+                   double tolerance) {
+  const auto lacks_column = [&](const CsvRow& row) { return row.cells.size() <= column.index; };
+  if (std::ranges::any_of(rows, lacks_column)) return false;
+  return std::ranges::any_of(std::string_view(".,"), [&](char mark) {
+    const std::vector<double> read = leading_numbers(rows, {column}, mark);
+    if (read.size() < rows.size()) return false;
+    const double sum = std::accumulate(read.begin(), read.end() - 1, 0.0);
+    return std::abs(sum - read.back()) <= tolerance * sum;
+  });
 }
 
 }  // namespace
@@ -130,20 +144,30 @@ std::size_t Table::column(const std::string& name) const {
   return static_cast<std::size_t>(std::ranges::find(header_, name) - header_.begin());
 }
 
-void Table::drop_total(const NumberColumn& column) {
-  const auto lacks_column = [&](const CsvRow& row) { return row.cells.size() <= column.index; };
+std::string Table::drop_total(const std::vector<NumberColumn>& columns) {
+  if (rows_.size() < 2 || !ends_with_sum(rows_, columns.front(), 0)) return {};
+  const CsvRow& last = rows_.back();
   const auto says_total = [](const std::string& name) {
     return name == "total" || name == "totals" || name == "grand_total" || name == "sum";
   };
-  if (rows_.size() < 2 || std::ranges::any_of(rows_, lacks_column) ||
-      std::ranges::none_of(column_names(rows_.back()), says_total))
-    return;
-  for (const char mark : {'.', ','}) {
-    const std::vector<double> read = leading_numbers(rows_, {column}, mark);
-    if (read.size() == rows_.size() &&
-        std::accumulate(read.begin(), read.end() - 1, 0.0) == read.back())
-      return rows_.pop_back();
+  const auto fits = [&](const NumberColumn& column) {
+    return last.cells.size() <= column.index || last.cells[column.index].empty() ||
+           ends_with_sum(rows_, column, kRoundingOfTimes);
+  };
+  const bool is_named = std::ranges::any_of(column_names(last), says_total);
+  if (!is_named && !std::ranges::all_of(columns, fits)) return {};
+  const std::string row = "the row '" + excerpt(last.cells.front()) + "' ";
+  const std::string place = path_ + ", line " + std::to_string(last.line) + ": ";
+  if (is_named || rows_.size() > 3) {
+    rows_.pop_back();
+    return place + row + "is the total of the others, and is left out";
   }
+  if (rows_.size() == 2)  // Two equal layers are an ordinary model.
+    return place + row +
+           "equals the one above, and counts as a gradient; remove it if it is a total";
+  refuse(row + "is ambiguous: it has the sums of the two above. Remove it if it is a total, and " +
+             "otherwise change its size by one",
+         last.line);
 }
 
 void Table::require_cells(std::size_t count) const {

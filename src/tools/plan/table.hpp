@@ -37,8 +37,10 @@ class Table {
 
   /// The rows below the header.
   const std::vector<CsvRow>& rows() const noexcept { return rows_; }
-  /// Leaves the last row out if it is called "Total" or "Sum", and has the sum of `column`.
-  void drop_total(const NumberColumn& column);
+  /// Leaves the last row out if it is a total: it has the sums of at least three rows in all
+  /// `columns`, or it is called "Total" or "Sum" and has that of the first. Error if it has the
+  /// sums of just two rows. Returns a line for the user if it drops or doubts the row, or else "".
+  std::string drop_total(const std::vector<NumberColumn>& columns);
   /// Error unless every row has `count` cells or more.
   void require_cells(std::size_t count) const;
   /// By row, the numbers in `columns`. Error if a cell holds none, or could mean two numbers.

@@ -187,7 +187,9 @@ void run(const Options& options) {
   if (speaks || options.replay) {
     std::optional<std::chrono::nanoseconds> compute;
     if (options.compute_ms > 0) compute = nanoseconds_of(options.compute_ms, 1e6);
-    gradients = read_trace(options.trace, compute, &slowest);
+    std::string remark;
+    gradients = read_trace(options.trace, compute, &slowest, &remark);
+    if (speaks && !remark.empty()) std::fprintf(stderr, "tersum-plan: %s\n", remark.c_str());
   }
   std::size_t bytes = 0;
   for (const TracedGradient& gradient : gradients) bytes += gradient.count * sizeof(float);

@@ -51,13 +51,14 @@ nanoseconds to_time(double ns) {
 }
 
 /// Layers in backward order, operations as nanoseconds.
-std::vector<TracedGradient> layers_of(Table& table, const Format& format) {
+std::vector<TracedGradient> layers_of(Table& table, const Format& format, std::string* remark) {
   const std::size_t name = table.column(format.name);
   const bool whole = format.counts_elements();
   std::vector<Table::NumberColumn> columns{{table.column(format.size), whole ? 1 : 0, whole}};
   for (const auto* pass : {&format.backward, &format.forward})
     for (const std::string& time : *pass) columns.push_back({table.column(time)});
-  table.drop_total(columns.front());
+  const std::string of_total = table.drop_total(columns);
+  if (remark != nullptr) *remark = of_total;
   table.require_cells(
       1 + std::max(name, std::ranges::max(columns, {}, &Table::NumberColumn::index).index));
   const std::vector<std::vector<double>> numbers = table.numbers(columns);
@@ -119,12 +120,12 @@ double stretch(std::vector<TracedGradient>& gradients, nanoseconds compute) {
 }  // namespace
 
 std::vector<TracedGradient> parse_table(std::string bytes, const std::string& path,
-                                        bool may_count_operations) {
+                                        bool may_count_operations, std::string* remark) {
   Table table(std::move(bytes), path, known_columns(), "name, numel and gap_us");
   const auto known = std::ranges::find_if(
       formats(), [&](const Format& format) { return table.has_column(format.first_time()); });
   const Format& format = known == formats().end() ? formats().front() : *known;
-  std::vector<TracedGradient> gradients = join_empty(layers_of(table, format));
+  std::vector<TracedGradient> gradients = join_empty(layers_of(table, format, remark));
   if (gradients.empty()) table.refuse("holds no gradient");
   if (format.unit_ns == 0 && !may_count_operations)
     throw Error(Code::InvalidArgument,
@@ -138,7 +139,8 @@ std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* 
 }
 
 std::vector<TracedGradient> read_trace(const std::string& path,
-                                       std::optional<nanoseconds> compute, SlowestRank* slowest) {
+                                       std::optional<nanoseconds> compute, SlowestRank* slowest,
+                                       std::string* remark) {
   std::vector<TracedGradient> gradients;
   if (std::filesystem::is_directory(path)) {
     gradients = read_timeline((std::filesystem::path(path) / "timeline.json").string(), slowest);
@@ -146,7 +148,7 @@ std::vector<TracedGradient> read_trace(const std::string& path,
     gradients = read_timeline(path, slowest);
   } else {
     gradients = parse_table(read_file(path, kMostTableMiB, "give one row for each gradient"), path,
-                            compute.has_value());
+                            compute.has_value(), remark);
   }
   const double factor = compute ? stretch(gradients, *compute) : 1;
   if (slowest != nullptr) {

@@ -35,9 +35,11 @@ struct SlowestRank {
 /// Where one of the passes is missing, the backward pass takes twice as long as the forward pass.
 /// With `compute`, both passes together are stretched to that time. Error InvalidArgument names the
 /// line that is wrong, or what is missing. A table has at most 16 MiB, a timeline 4 GiB.
+/// `remark` gets a line for the user about a table's row of totals, or stays empty.
 std::vector<TracedGradient> read_trace(const std::string& path,
                                        std::optional<std::chrono::nanoseconds> compute = {},
-                                       SlowestRank* slowest = nullptr);
+                                       SlowestRank* slowest = nullptr,
+                                       std::string* remark = nullptr);
 
 /// The same from a timeline alone: medians over its steps, each as on its slowest rank. The
 /// forward pass begins when the program has waited for the last gradient, and spends its time as the
@@ -46,7 +48,7 @@ std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* 
 
 /// Both readers, for the bytes of the file `path`.
 std::vector<TracedGradient> parse_table(std::string bytes, const std::string& path,
-                                        bool may_count_operations);
+                                        bool may_count_operations, std::string* remark = nullptr);
 std::vector<TracedGradient> parse_timeline(std::streambuf& bytes, const std::string& path,
                                            SlowestRank* slowest = nullptr);
 
