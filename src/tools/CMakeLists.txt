@@ -31,7 +31,7 @@ target_link_options(tersum_settings INTERFACE LINKER:--gc-sections)
 
 # The reader of the files that people give to the tools.
 add_library(tersum_text_file STATIC input/text_file.cpp)
-target_link_libraries(tersum_text_file PUBLIC tersum_include PRIVATE tersum_options Boost::headers)
+target_link_libraries(tersum_text_file PUBLIC tersum_include PRIVATE tersum_options Boost::headers nlohmann_json::nlohmann_json)
 target_include_directories(tersum_text_file PUBLIC ${TERSUM_ROOMS_DIR}/src)
 
 # A job's hosts. It takes two files of the transport, whose library would bring UCX along. The helpers for text

@@ -17,6 +17,7 @@ def flags_of(folder, text, encoding="utf-8"):
     [
         (CLEAN.replace("\n", "\r\n"), "utf-8-sig"),
         (CLEAN, "utf-16"),
+        ("# F\u00fcr L\u00e4ufe \u2013 caf\u00e9\n" + CLEAN, "cp1252"),
         (CLEAN.replace("enabled", "Enabled\u00a0"), "utf-8"),
         (CLEAN.replace("false", "'False'"), "utf-8"),
         (CLEAN + "timeline:\nlogging:\n  level:\nautotune: {enabled: no}\n", "utf-8"),
@@ -40,7 +41,7 @@ def test_values_stay_as_they_are_typed(tmp_path):
         (CLEAN.replace("  enabled", "\u00a0enabled"), "indented with a no-break space"),
         (CLEAN.replace("10", "[1, 2]"), "line 2: this sequence stands where a single value"),
         (CLEAN.replace("10", "off"), "takes a value"),
-        (CLEAN + "# caf\u00e9", "save it as UTF-8"),
+        (CLEAN + "timeline: {filename: caf\u00e9}", "save it as UTF-8"),
         ("controller: verbose", "is none of the controllers"),
         pytest.param("- " * 2000, "nested too deeply", id="deep"),
         pytest.param("#" * 70_000, "limit of 64 KiB", id="large"),

@@ -87,9 +87,14 @@ def test_a_list_may_have_blanks_users_and_addresses():
     assert "slots for 7." in refusal(8, "-H", hosts)
 
 
+def test_a_comment_may_have_letters_from_windows(hostfile):
+    text = "# Z\u00fcrich \u00e4\r\nlocalhost slots=2 /* caf\u00e9*/\r\n"
+    assert "slots for 2." in refusal(3, hostfile(text.encode("cp1252")))
+
+
 def test_what_is_no_hostfile_is_refused_with_the_cause(hostfile, tmp_path):
     assert "such as UTF-16" in refusal(1, hostfile("localhost\r\n".encode("utf-16")))
-    assert "line 2: is not UTF-8" in refusal(1, hostfile(b"localhost\nlocalhost\xa0slots=2\n"))
+    assert "is no host name" in refusal(1, hostfile(b"local\xfchost\n"))
     assert "give each host a line" in refusal(1, hostfile("localhost:2,localhost:2\n"))
     assert "names no host" in refusal(1, hostfile("# none\n"))
     assert "Is a directory" in refusal(1, f"--hostfile={tmp_path}")

@@ -93,7 +93,14 @@ TEST(SavedTable, MayWriteNumbersInOtherWays) {
   EXPECT_EQ(rows_of("name,numel,gap_us\na,1,1.500\n"), (Rows{{"a", 1, 1500}}));
 }
 
-TEST(SavedTable, MustBeUtf8) {
+TEST(SavedTable, MayHaveLettersFromWindowsWhereTheyDoNoHarm) {
+  EXPECT_EQ(rows_of("Gr\xf6\xdf \xe4\nname,numel,gap_us\nhead,4096000,0.5\n# \xfc\nbody,512,1500"),
+            kStep);
+  EXPECT_EQ(rows_of("name,numel,gap_us\ncaf\xe9,1,0\n"), (Rows{{"caf\ufffd", 1, 0}}));
+  expect_refusal("name,numel,gap_us\na,1,1\xbd\n", "line 2: '1\ufffd' is no number");
+}
+
+TEST(SavedTable, MustNotBeUtf16) {
   std::string little, big;
   for (const char c : std::string("name\tnumel\tgap_us\r\nhead\t4096000\t0.5\r\nbody\t512\t1500")) {
     little += {c, '\0'};
@@ -101,7 +108,6 @@ TEST(SavedTable, MustBeUtf8) {
   }
   for (const std::string& text : {"\xff\xfe" + little, "\xfe\xff" + big, little, big})
     expect_refusal(text, "line 1: is not UTF-8 text. Change an encoding such as UTF-16");
-  expect_refusal("name,numel,gap_us\ncaf\xe9,1,0\n", "line 2: is not UTF-8 text");
   EXPECT_EQ(rows_of("\ufeff\"name\",numel,gap_us\ncaf\u00e9,1,0\n"), (Rows{{"caf\u00e9", 1, 0}}));
 }
 

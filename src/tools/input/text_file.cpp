@@ -7,6 +7,7 @@
 #include <cerrno>
 #include <filesystem>
 #include <iterator>
+#include <nlohmann/json.hpp>
 #include <system_error>
 #include <utility>
 
@@ -23,15 +24,12 @@ constexpr std::size_t kPieceBytes = std::size_t{1} << 16, kMostLineKiB = 64, kEx
   throw Error(Code::InvalidArgument, path + ", line " + std::to_string(line) + ": " + what);
 }
 
-/// Returns a line that is text. A zero byte is valid UTF-8, but people do not type it.
-std::string decoded(std::string_view line, const std::string& path, int number) try {
-  if (line.contains('\0')) throw conv::conversion_error();
-  return conv::utf_to_utf<char>(line.data(), line.data() + line.size(), conv::stop);
-} catch (const conv::conversion_error&) {
-  refuse_line(path, number,
-              "is not UTF-8 text. Change an encoding such as UTF-16 or Windows-1252 to UTF-8 (in "
-              "PowerShell: Set-Content -Encoding utf8), save a workbook as CSV UTF-8, and unpack "
-              "an archive");
+/// Returns `bytes` with U+FFFD for what is not UTF-8. That does no harm in a comment or title, and
+/// no number or host has it. Boost's lenient form would join what stands around such a byte.
+std::string decoded(std::string bytes) {
+  using nlohmann::json;
+  return json::parse(json(std::move(bytes)).dump(-1, ' ', false, json::error_handler_t::replace))
+      .get<std::string>();
 }
 
 }  // namespace
@@ -78,18 +76,22 @@ std::string plain_text(std::string bytes, const std::string& path) {
   boost::replace_all(bytes, "\r\n", "\n");
   std::ranges::replace(bytes, '\r', '\n');
   if (bytes.ends_with('\x1a')) bytes.pop_back();  // Windows' `copy` ends joined files with it.
-  std::string text;
+  if (!bytes.empty() && !bytes.ends_with('\n')) bytes += '\n';
   std::string_view rest = bytes;
   for (int number = 1; !rest.empty(); ++number) {
     const std::string_view line = rest.substr(0, rest.find('\n'));
-    text += decoded(line, path, number) + '\n';
+    if (line.contains('\0'))
+      refuse_line(
+          path, number,
+          "is not UTF-8 text. Change an encoding such as UTF-16 to UTF-8 (in PowerShell: "
+          "Set-Content -Encoding utf8), save a workbook as CSV UTF-8, and unpack an archive");
     if (line.size() > kMostLineKiB << 10)
       refuse_line(path, number,
                   "is longer than the limit of " + std::to_string(kMostLineKiB) +
                       " KiB; give each entry a line of its own");
     rest.remove_prefix(std::min(rest.size(), line.size() + 1));
   }
-  return text;
+  return decoded(std::move(bytes));
 }
 
 std::string excerpt(std::string_view text) {

@@ -36,7 +36,8 @@ class LimitedFile : public std::streambuf {
 std::string read_file(const std::string& path, std::size_t most_mib, const std::string& remedy);
 
 /// Returns the text of the file `path` without byte order marks, and with "\n" for every line end.
-/// Refuses `bytes` that are not UTF-8, and lines above 64 KiB.
+/// A byte that is not UTF-8 becomes U+FFFD. Refuses zero bytes, as of UTF-16, and lines above
+/// 64 KiB.
 std::string plain_text(std::string bytes, const std::string& path);
 
 /// Returns the beginning of `text`, so that no message grows with what it refuses.

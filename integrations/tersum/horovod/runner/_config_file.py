@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import re
 import reprlib
 from typing import Any
 
@@ -48,13 +50,15 @@ def _document(path: str) -> Any:
             data = file.read((_MOST_KIB << 10) + 1)
         if len(data) > _MOST_KIB << 10:
             raise ValueError(f"--config-file {path} is larger than the limit of {_MOST_KIB} KiB")
-        return yaml.compose(data, yaml.SafeLoader)
+        # YAML reads UTF-16 by its mark. Elsewhere a byte that is not UTF-8 may be in a comment.
+        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return yaml.compose(data if is_utf16 else data.decode(errors="replace"), yaml.SafeLoader)
     except yaml.reader.ReaderError as error:
         problem = f"it is not text ({error.reason}); save it as UTF-8"
     except RecursionError:
         problem = "it is nested too deeply"
     except yaml.YAMLError as error:
-        problem = str(error).replace('in "<byte string>", ', "")[:1000]
+        problem = re.sub(r'in "<\w+ string>", ', "", str(error))[:1000]
         problem += "\nYAML takes no tab and no no-break space in an indent or after a colon."
     except OSError as error:
         problem = str(error.strerror)
@@ -73,6 +77,8 @@ def _is_empty(node: Any) -> bool:
 def _text(node: Any) -> str:
     if not isinstance(node, yaml.ScalarNode):
         raise _error(node, "stands where a single value belongs")
+    if "\ufffd" in node.value:
+        raise _error(node, "has a letter in another encoding; save it as UTF-8")
     return str(node.value).strip()  # YAML itself leaves no-break spaces.
 
 
