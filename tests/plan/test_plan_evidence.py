@@ -260,10 +260,21 @@ def test_a_row_does_not_lose_its_baseline_to_a_spelling(plan, output):
         assert done.returncode == 1 and cause in done.stdout
 
 
-def test_a_mark_that_may_group_thousands_is_refused(output):
-    header = (HEADER + DENSE).replace(",", ";")
-    done = output("sgd;compressor;fp16;4;1;10;2,100;2;5\n", header=header, check=False)
-    assert done.returncode == 1 and "may begin decimals or group thousands" in done.stdout
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "none;4;1;5000;1,601;1,601;4000\nfp16;4;1;5000;1,617;1,601;4400\n",
+        "none;4;1;5.000;1,601;1,601;4.000\nfp16;4;1;5.000;1,617;1,601;4.400\n",
+        "none;4;1;500;2;2;400\nfp16;4;1;500;2,020;2;440,000\n",
+        'none,4,1,"5,000",1.601,1.601,"4,000"\nfp16,4,1,"5,000",1.617,1.601,"4,400"\n',
+    ],
+)
+def test_a_mark_before_three_digits_means_what_its_column_allows(plan, rows):
+    separator = rows[len("none")]
+    rows = "".join(f"sgd{separator}compressor{separator}{row}\n" for row in rows.splitlines())
+    found = plan(rows, "--optimizer", "sgd", "-c", "fp16", header=HEADER.replace(",", separator))
+    assert entry(found, "fp16")["relative_steps"] == 1.1
+    assert entry(found, "fp16")["evidence"][0]["loses_percent"] == pytest.approx(1, abs=0.01)
 
 
 @pytest.mark.soak

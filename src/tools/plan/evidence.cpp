@@ -45,7 +45,7 @@ std::string cell_of(const Table& table, const CsvRow& row, const std::string& co
 std::optional<char> decimal_mark_of(const Table& table) {
   if (table.separator() == ',') return '.';
   for (const CsvRow& row : table.rows()) {
-    for (const char* column : {"loss", "dense_loss", "accuracy", "dense_accuracy"}) {
+    for (const char* column : {"loss", "dense_loss", "accuracy", "dense_accuracy", "steps"}) {
       const std::string cell = cell_of(table, row, column);
       const bool has_point = read_number(cell, '.').has_value();
       if (has_point != read_number(cell, ',').has_value()) return has_point ? '.' : ',';
@@ -65,29 +65,50 @@ class NamedCells {
 
   int line() const { return row_.line; }
 
-  double number(const std::string& column, bool may_be_zero = false) const {
+  /// What the cell means with each decimal mark that the table may have. None is an error.
+  std::vector<double> readings(const std::string& column, double least = 1e-9) const {
     const std::string cell = text(column);
-    const std::optional<double> value = read_number(cell, decimal_mark_.value_or('.'));
-    if (!decimal_mark_ && value != read_number(cell, ','))
-      refuse_evidence(column + " is " + compressors::quoted(cell) +
-                      ", whose mark may begin decimals or group thousands. Write it without the "
-                      "mark, or with more or fewer than three decimals");
-    const bool has_comma = decimal_mark_ == ',';
-    if (!value || (!has_comma && cell.contains(',')) || *value > 1e9 ||
-        *value < (may_be_zero ? 0 : 1e-9))
-      refuse_evidence(column + " is " + compressors::quoted(cell) +
-                      "; write a positive number up to 1e9, with a decimal " +
-                      (has_comma ? "comma, as the other cells have" : "point"));
-    return *value;
+    std::vector<double> values;
+    for (const char mark : {'.', ','}) {
+      const std::optional<double> value = read_number(cell, mark);
+      if (decimal_mark_.value_or(mark) == mark && value && *value >= least && *value <= 1e9)
+        values.push_back(*value);
+    }
+    if (values.empty()) refuse_number(column);
+    return values;
   }
 
+  /// The quotient of two cells. "1,601" may be 1601, but then so is its neighbour. Beside a whole
+  /// number, it is what lies nearer to that.
+  double ratio(const std::string& column, const std::string& dense_column) const {
+    for (const std::string& one : {column, dense_column})
+      if (decimal_mark_ == '.' && text(one).contains(',')) refuse_number(one);
+    std::vector<double> ratios;
+    for (const double dense : readings(dense_column))
+      for (const double value : readings(column, 0)) ratios.push_back(value / dense);
+    return std::ranges::min(ratios, {}, [](double one) { return std::abs(std::log(one)); });
+  }
+
+  /// A count has no decimals, so the mark in "5,000" groups thousands unless the table shows else.
   int count(const std::string& column) const {
-    const double value = number(column);
+    const double value = std::ranges::max(readings(column));
     if (value != std::floor(value)) refuse_evidence(column + " is no whole number");
     return static_cast<int>(value);
   }
 
+  /// A mean over seeds may have decimals, but it is at most the training's `steps`.
+  double mean_steps(const std::string& column, int steps) const {
+    const auto [least, most] = std::ranges::minmax(readings(column));
+    return most <= steps ? most : least;
+  }
+
  private:
+  [[noreturn]] void refuse_number(const std::string& column) const {
+    refuse_evidence(column + " is " + compressors::quoted(text(column)) +
+                    "; write a positive number up to 1e9, with a decimal " +
+                    (decimal_mark_ == ',' ? "comma, as the other cells have" : "point"));
+  }
+
   const Table& table_;
   const CsvRow& row_;
   std::optional<char> decimal_mark_;
@@ -96,11 +117,11 @@ class NamedCells {
 double loses_percent_of(const NamedCells& cells) {
   const bool is_accuracy = !cells.text("dense_accuracy").empty();
   const std::string column = is_accuracy ? "accuracy" : "loss";
-  const double dense = cells.number("dense_" + column);
+  (void)cells.readings("dense_" + column);  // A training that has diverged needs it too.
   const std::string result = lower_case(cells.text(column));
   if (result.empty() || result == "nan" || result == "inf")
     return std::numeric_limits<double>::infinity();
-  const double percent = 100 * (cells.number(column, true) / dense - 1);
+  const double percent = 100 * (cells.ratio(column, "dense_" + column) - 1);
   return std::round((is_accuracy ? -percent : percent) * 1e6) / 1e6 + 0.0;  // 1.02 to 1 is just 2 %
 }
 
@@ -128,7 +149,7 @@ std::optional<Training> training_of(const NamedCells& cells, const std::string& 
   training.steps = cells.count("steps");
   training.loses_percent = loses_percent_of(cells);
   if (!cells.text("steps_to_dense_loss").empty())
-    training.steps_to_dense = cells.number("steps_to_dense_loss");
+    training.steps_to_dense = cells.mean_steps("steps_to_dense_loss", training.steps);
   return training;
 }
 
