@@ -287,6 +287,14 @@ def test_the_evidence_of_the_short_tasks_is_that_of_the_manual():
     assert short_tasks.EVIDENCE.read_text() == short_tasks.evidence(), short_tasks.__doc__
 
 
+def test_the_known_losses_of_sparsifiers_count(tmp_path):
+    specs = "sidco+ef", "gaussiank+ef", "wangni", "adacomp"
+    named = [word for spec in specs for word in ("-c", spec)]
+    options = "--ranks", 4, "--gbit", 0.1, "--optimizer", "adamw", "--json"
+    found = json.loads(planner(write_step(tmp_path), *options, *named).stdout)
+    assert [entry(found, spec)["verdict"] for spec in specs] == ["loses"] * len(specs)
+
+
 @functools.cache
 def committed_rows():
     """The rows about compressors and sync(), each with how much it loses."""
