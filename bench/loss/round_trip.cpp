@@ -24,8 +24,11 @@ extern "C" __attribute__((visibility("default"))) int tersum_round_trip(
     if (rank == kReducerRank && compressor->reducer()) compressor = compressor->reducer();
     thread_local std::vector<std::byte> room;
     room.resize(std::max(room.size(), compressor->payload_room(count, columns)));
-    const SliceContext context{
-        .seed = seed, .step = step, .key = key, .rank = static_cast<std::uint32_t>(rank), .columns = columns};
+    const SliceContext context{.seed = seed,
+                               .step = step,
+                               .key = key,
+                               .rank = static_cast<std::uint32_t>(rank),
+                               .columns = columns};
     const std::span payload(room.data(),
                             compressor->compress({input, count}, context, nullptr, room));
     if (add != 0)

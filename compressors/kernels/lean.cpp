@@ -258,8 +258,10 @@ void encode_lean(std::span<const float> input, const kernels::LeanRun& run, std:
   (run.layout.bits == 4 ? encode_blocks<4> : encode_blocks<3>)(input, run, body);
 }
 
-void decode_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output, bool adds) {
-  if (run.layout.bits == lean::kWideBits) return decode_blocks<lean::kWideBits>(body, run, output, adds);
+void decode_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output,
+                 bool adds) {
+  if (run.layout.bits == lean::kWideBits)
+    return decode_blocks<lean::kWideBits>(body, run, output, adds);
   (run.layout.bits == 4 ? decode_blocks<4> : decode_blocks<3>)(body, run, output, adds);
 }
 

@@ -50,7 +50,8 @@ HWY_INLINE std::byte write_words(const Sums& sums, std::uint32_t column, std::ui
   std::uint32_t largest = 0;
   for (std::uint32_t c = 0; c < kBaseColumns; ++c) {
     std::uint32_t own[kSums];
-    for (std::size_t i = 0; i < kSums; ++i) own[i] = std::bit_cast<std::uint32_t>(sums[i][column + c]);
+    for (std::size_t i = 0; i < kSums; ++i)
+      own[i] = std::bit_cast<std::uint32_t>(sums[i][column + c]);
     exponents[c] = lean::exponent_for(own);
     largest = std::max(largest, exponents[c]);
   }

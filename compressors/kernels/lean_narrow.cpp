@@ -279,10 +279,11 @@ HWY_INLINE void decode_block(const std::array<std::uint64_t, kBits>& planes, std
 template <int kBits>
 void encode_blocks(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
   const Places places(run.seed);
-  const auto encode = [&](const float* x, std::size_t blocks, std::size_t filled,
-                          std::size_t block) HWY_ATTR {
-    encode_batch<kBits>(x, blocks, ~std::uint64_t{0} >> (kBlock - filled), places, run.layout, run.seed, block, body);
-  };
+  const auto encode = [&](const float* x, std::size_t blocks, std::size_t filled, std::size_t block)
+                          HWY_ATTR {
+                            encode_batch<kBits>(x, blocks, ~std::uint64_t{0} >> (kBlock - filled),
+                                                places, run.layout, run.seed, block, body);
+                          };
   for_each_batch(input, run, encode);
 }
 
@@ -300,11 +301,13 @@ void decode_blocks(const std::byte* body, const kernels::LeanRun& run, std::span
 
 }  // namespace
 
-void encode_narrow_lean(std::span<const float> input, const kernels::LeanRun& run, std::byte* body) {
+void encode_narrow_lean(std::span<const float> input, const kernels::LeanRun& run,
+                        std::byte* body) {
   (run.layout.bits == 2 ? encode_blocks<2> : encode_blocks<1>)(input, run, body);
 }
 
-void decode_narrow_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output, bool adds) {
+void decode_narrow_lean(const std::byte* body, const kernels::LeanRun& run, std::span<float> output,
+                        bool adds) {
   (run.layout.bits == 2 ? decode_blocks<2> : decode_blocks<1>)(body, run, output, adds);
 }
 
@@ -322,7 +325,8 @@ void encode_narrow_lean(std::span<const float> input, const LeanRun& run, std::b
   HWY_DYNAMIC_DISPATCH(encode_narrow_lean)(input, run, body);
 }
 
-void decode_narrow_lean(const std::byte* body, const LeanRun& run, std::span<float> output, bool adds) {
+void decode_narrow_lean(const std::byte* body, const LeanRun& run, std::span<float> output,
+                        bool adds) {
   HWY_DYNAMIC_DISPATCH(decode_narrow_lean)(body, run, output, adds);
 }
 

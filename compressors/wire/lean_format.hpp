@@ -67,10 +67,7 @@ inline Seed seed_of(const SliceContext& context) noexcept {
 struct Layout {
   /// `row` is SliceContext::columns.
   constexpr Layout(std::size_t elements, int width, std::uint32_t row = 0) noexcept
-      : count(elements),
-        bits(width),
-        columns(row),
-        tile_count(row == 0 ? 0 : tiles().number()) {}
+      : count(elements), bits(width), columns(row), tile_count(row == 0 ? 0 : tiles().number()) {}
 
   std::size_t count;
   int bits;

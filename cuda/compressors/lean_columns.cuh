@@ -68,10 +68,13 @@ __device__ __forceinline__ void scale_columns(const std::byte* body, const lean:
                                               std::size_t block, Stage& stage, float (&x)[kBlock]) {
   static_assert(lean::kTileRows == kBlock);  // So a tile has as many blocks as columns.
   const std::uint32_t columns = layout.columns, index = static_cast<std::uint32_t>(block);
-  const std::uint32_t tile = min(index / columns, static_cast<std::uint32_t>(layout.tile_count - 1));
+  const std::uint32_t tile =
+      min(index / columns, static_cast<std::uint32_t>(layout.tile_count - 1));
   std::uint32_t column = index % columns * kBlock % columns;
-  const auto* const words = reinterpret_cast<const std::uint32_t*>(body + layout.scale_words_at(tile));
-  const auto* const bases = reinterpret_cast<const std::uint8_t*>(body + layout.scale_bases_at(tile));
+  const auto* const words =
+      reinterpret_cast<const std::uint32_t*>(body + layout.scale_words_at(tile));
+  const auto* const bases =
+      reinterpret_cast<const std::uint8_t*>(body + layout.scale_bases_at(tile));
   constexpr std::uint32_t kEachByte = 0x01010101u;
   std::uint32_t exponents[kBlock / 4];  // a byte for each place
   if (columns % kBlock == 0) {

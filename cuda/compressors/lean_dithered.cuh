@@ -161,7 +161,8 @@ struct DitheredCodec {
       const auto* const fours = reinterpret_cast<const uint4*>(at);
       const uint4 a = fours[0], b = fours[1];
       const uint4 c = kIsWide ? fours[2] : uint4{}, d = kIsWide ? fours[3] : uint4{};
-      return {{a.x, a.y, a.z, a.w, b.x, b.y, b.z, b.w}, step, {c.x, c.y, c.z, c.w, d.x, d.y, d.z, d.w}};
+      return {
+          {a.x, a.y, a.z, a.w, b.x, b.y, b.z, b.w}, step, {c.x, c.y, c.z, c.w, d.x, d.y, d.z, d.w}};
     }
     const auto* const pairs = reinterpret_cast<const uint2*>(at);
     const uint2 a = pairs[0], b = pairs[1], c = pairs[2];

@@ -20,7 +20,8 @@ std::optional<Matrix> matrix_of(const GradientSegment& segment, std::size_t offs
   // Blocks begin where they would in the whole tensor. Otherwise they would reach across rows, whose
   // sizes can differ as much as those of columns.
   const std::size_t block = std::max<std::size_t>(traits.block_count, 1), run = traits.state_block;
-  const std::size_t begin = (offset + (block - segment.first % block) % block + run - 1) / run * run;
+  const std::size_t begin =
+      (offset + (block - segment.first % block) % block + run - 1) / run * run;
   std::size_t end = offset + segment.count;
   if (end < all) end -= end % run;
   const std::uint32_t columns = row_length(segment.shape, segment.count);
@@ -37,7 +38,8 @@ std::optional<Matrix> matrix_of(const GradientSegment& segment, std::size_t offs
 std::uint32_t row_length(std::span<const std::size_t> shape, std::size_t count) {
   std::size_t row = 1, best = 0;
   for (std::size_t axis = shape.size(); axis-- > 1;) {
-    const std::size_t most = row == 1 || shape[axis] == 1 ? kLongestRow : matrices::kLongestJoinedRow;
+    const std::size_t most =
+        row == 1 || shape[axis] == 1 ? kLongestRow : matrices::kLongestJoinedRow;
     if (shape[axis] == 0 || shape[axis] > most / row) break;
     row *= shape[axis];
     if (row > count / matrices::kFewestRows) break;

@@ -119,9 +119,11 @@ void QualitySampler::take(std::uint64_t round, std::span<const Submission> bucke
 void QualitySampler::copy(Sample& sample, const std::byte* gradient, Stream stream) {
   const Run& run = *sample.run;
   const PlannedGradient& planned = plan_.gradients[run.gradient];
-  const std::size_t row = run.columns != 0 ? run.columns : std::min(run.count, quality::kSampleCount);
+  const std::size_t row =
+      run.columns != 0 ? run.columns : std::min(run.count, quality::kSampleCount);
   const std::size_t width = run.columns != 0 ? std::min(row, quality::kSampleColumns) : row;
-  const std::size_t most_rows = run.columns != 0 ? quality::kSampleCount / quality::kSampleColumns : 1;
+  const std::size_t most_rows =
+      run.columns != 0 ? quality::kSampleCount / quality::kSampleColumns : 1;
   const std::size_t rows = std::min(run.count / row, most_rows), bands = row / width;
   const std::size_t window =
       quality::pick(sweeps_, sample.parameter->name, run.count / row / rows * bands);
@@ -129,7 +131,8 @@ void QualitySampler::copy(Sample& sample, const std::byte* gradient, Stream stre
   const std::size_t element = element_bytes(planned.dtype);
   const std::byte* const from = gradient + first * element;
   if (planned.on_device()) {
-    memory_.device()->copy_to_pinned(sample.room, from, width * element, rows, row * element, stream);
+    memory_.device()->copy_to_pinned(sample.room, from, width * element, rows, row * element,
+                                     stream);
   } else {
     for (std::size_t r = 0; r < rows; ++r)
       std::memcpy(sample.room + r * width * element, from + r * row * element, width * element);

@@ -73,7 +73,7 @@ class QualitySampler {
   std::vector<std::byte> own_room_;
   std::byte* room_ = nullptr;  // pinned, if gradients are on a GPU
   std::size_t sample_bytes_ = 0;
-  std::size_t next_ = 0;       // in parameters_
+  std::size_t next_ = 0;  // in parameters_
   std::vector<Sample> turn_;
   std::uint64_t sweeps_ = 0, next_sweep_ = 0;
   std::uint64_t round_ = 0, last_seen_ = ~std::uint64_t{0};

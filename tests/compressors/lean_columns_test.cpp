@@ -35,8 +35,8 @@ double worst_column(const Floats& x, const Floats& found, std::uint32_t columns)
 }
 
 TEST(LeanColumns, AnOutlierColumnGivesItsNeighboursNoMoreNoise) {
-  for (const auto& [spec, most] : {std::pair("lean:bits=8", 2e-4), {"lean:bits=4", 0.05},
-                                   {"lean:bits=2", 0.6}}) {
+  for (const auto& [spec, most] :
+       {std::pair("lean:bits=8", 2e-4), {"lean:bits=4", 0.05}, {"lean:bits=2", 0.6}}) {
     const auto compressor = make_compressor(spec);
     for (const std::uint32_t columns : {16U, 100U, 768U, 2100U}) {
       const Floats x = with_outlier_columns(std::size_t{150} * columns + 5, columns);
@@ -129,7 +129,8 @@ TEST(LeanColumns, EveryInstructionSetGivesTheSameBits) {
       for (const std::int64_t target : hwy::SupportedAndGeneratedTargets()) {
         use(target);
         EXPECT_TRUE(encode(*compressor, x, context) == payload) << spec << kind;
-        EXPECT_TRUE(bits(decode(*compressor, payload, x.size(), context)) == decoded) << spec << kind;
+        EXPECT_TRUE(bits(decode(*compressor, payload, x.size(), context)) == decoded)
+            << spec << kind;
       }
       use(0);
     }

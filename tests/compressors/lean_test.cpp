@@ -14,7 +14,8 @@ namespace {
 
 namespace lean = compressors::lean;
 
-constexpr std::array kLeanSpecs{"lean:bits=8", "lean:bits=4", "lean:bits=3", "lean:bits=2", "lean:bits=1"};
+constexpr std::array kLeanSpecs{"lean:bits=8", "lean:bits=4", "lean:bits=3", "lean:bits=2",
+                                "lean:bits=1"};
 
 float lean_step(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
   const auto stored = std::to_integer<std::uint32_t>(payload[16 + layout.steps_at() + 2 * block]) |

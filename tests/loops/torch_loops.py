@@ -42,7 +42,7 @@ class Large(nn.Module):
 
 
 class Spiky(nn.Module):
-    """The gradient of its matrix is what forward() gets. In a flat buffer it lies behind a vector."""
+    """Its matrix has the gradient that forward() gets. In a flat buffer it lies behind a vector."""
 
     def __init__(self, _seed):
         super().__init__()

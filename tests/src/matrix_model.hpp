@@ -10,11 +10,12 @@
 namespace tersum::test {
 
 /// lean with the decorators that each take another way through an exchange.
-inline constexpr std::array kSpecsWithColumns{
-    "preset:lean",  "preset:tune", "preset:safe",   "lean+ef=int8",
-    "lean+lossless", "lean+ef21",   "lean+warmup=1", "preset:muon"};
+inline constexpr std::array kSpecsWithColumns{"preset:lean",   "preset:tune",   "preset:safe",
+                                              "lean+ef=int8",  "lean+lossless", "lean+ef21",
+                                              "lean+warmup=1", "preset:muon"};
 
-inline Gradient matrix(std::string key, std::vector<std::size_t> shape, DType dtype = DType::Float32) {
+inline Gradient matrix(std::string key, std::vector<std::size_t> shape,
+                       DType dtype = DType::Float32) {
   std::size_t count = 1;
   for (const std::size_t size : shape) count *= size;
   Gradient made = gradient(std::move(key), count, dtype);
@@ -34,11 +35,13 @@ inline Gradient flat(std::string key, std::vector<GradientSegment> segments,
 /// Last tiles that are short and long, odd rows, a shard of several parameters, and a piece that
 /// begins and ends inside a row.
 inline Model model_with_matrices(DType dtype = DType::Float32) {
-  return {matrix("long tail", {223, 64}, dtype),
-          matrix("short tail", {161, 37}, dtype),
+  return {matrix("long tail", {223, 64}, dtype), matrix("short tail", {161, 37}, dtype),
           matrix("few rows", {20, 128}, dtype),
           flat("shard",
-               {{"bias", 77}, {"up", 12800, {100, 128}}, {"empty", 0}, {"down", 13000, {130, 100}},
+               {{"bias", 77},
+                {"up", 12800, {100, 128}},
+                {"empty", 0},
+                {"down", 13000, {130, 100}},
                 {"norm", 50}},
                dtype),
           flat("piece", {{"head", 17000, {999, 128}, 12345}}, dtype)};

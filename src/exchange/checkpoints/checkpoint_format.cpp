@@ -129,7 +129,8 @@ Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
 /// The CPU compressed the others then, rank by rank. Format 4 is older than `lean`, so with '+ef'
 /// that stands for a preset which meant `qint`.
 bool was_compressed_by_gpus(const Compressor& method) {
-  return !may_move_to_host(method) || (method.traits().name == "lean" && method.spec().ends_with("+ef"));
+  return !may_move_to_host(method) ||
+         (method.traits().name == "lean" && method.spec().ends_with("+ef"));
 }
 
 /// Format 4 says neither how many hosts kept residuals, nor of which gradients. The same hosts know.

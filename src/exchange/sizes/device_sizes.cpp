@@ -31,7 +31,8 @@ double elements_in(const DeviceLoad& load, double bytes) {
 
 /// Returns the bytes by which a slice or a share may be larger, because no tile of rows is cut.
 double tile_bytes(const DeviceLoad& load, const Compressor& compressor) {
-  const std::size_t rows = load.has_rules ? compressors::lean::kTileRows : compressor.traits().tile_rows;
+  const std::size_t rows =
+      load.has_rules ? compressors::lean::kTileRows : compressor.traits().tile_rows;
   const double element = static_cast<double>(load.bytes) / static_cast<double>(load.elements);
   return 1.5 * static_cast<double>(rows) * static_cast<double>(load.longest_row) * element;
 }

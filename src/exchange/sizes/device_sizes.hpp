@@ -39,9 +39,9 @@ struct DeviceLoad {
   std::size_t fewest_on_host = 1, most_on_host = 1;  ///< ranks
   std::uint64_t elements = 0, bytes = 0;
   std::uint64_t longest_row = 0;  ///< elements
-  bool has_owners = false;  ///< Each rank gets only its shard of the sums.
-  bool has_rules = false;   ///< Some gradients may have any other compressor.
-  SliceSizes sizes;         ///< Neither is 0.
+  bool has_owners = false;        ///< Each rank gets only its shard of the sums.
+  bool has_rules = false;         ///< Some gradients may have any other compressor.
+  SliceSizes sizes;               ///< Neither is 0.
 };
 
 /// Returns the most bytes that the buffers for `load` take of one GPU. It follows

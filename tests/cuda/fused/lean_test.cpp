@@ -78,7 +78,8 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
                std::uint32_t columns = 0) const {
     const Stream stream;
     const std::size_t count = values.size();
-    const SliceContext context{.seed = 1, .step = 2, .key = 3, .offset = offset, .rank = 4, .columns = columns};
+    const SliceContext context{
+        .seed = 1, .step = 2, .key = 3, .offset = offset, .rank = 4, .columns = columns};
     const Bytes input = narrowed(values);
     const Bytes expected = tersum::test::encode(*cpu_, widened(input), context);
     const DeviceBuffer from = uploaded(input, shift), payload(expected.size());
@@ -87,7 +88,8 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
     ASSERT_TRUE(downloaded(payload) == expected);
     Floats arrived = tersum::test::decode(*cpu_, expected, count, context);
     arrived.resize(count + 9, 7);  // these stay
-    const Bytes found = decoded(expected, {.columns = columns}, narrowed(Floats(count + 9, 7)), count, shift);
+    const Bytes found =
+        decoded(expected, {.columns = columns}, narrowed(Floats(count + 9, 7)), count, shift);
     ASSERT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(arrived))));
   }
 

@@ -80,9 +80,9 @@ TEST(Matrices, ResultsAreEqualOnAllRanksWhateverTheSlices) {
 }
 
 TEST(Matrices, EachSegmentOfAShardIsSparedItsOutliers) {
-  Model model{flat("shard", {{"bias", 77},
-                             {"up", 25600, {100, 256}},
-                             {"head", 40000, {999, 192}, 192 * 64 * 3}})};
+  Model model{
+      flat("shard",
+           {{"bias", 77}, {"up", 25600, {100, 256}}, {"head", 40000, {999, 192}, 192 * 64 * 3}})};
   for (const bool has_owner : {false, true}) {
     if (has_owner) model[0].owner = 0;
     World world = make_hosts("abc");
@@ -137,10 +137,9 @@ TEST(Matrices, SegmentsThatDoNotAddUpAreRefused) {
 
 TEST(Noise, NamesEachSegmentAndIsLargeWhereSmallElementsDrown) {
   // Too few rows for scales leave the outliers' noise with their neighbours.
-  const Model model{flat("shard", {{"scaled", 25600, {100, 256}},
-                                   {"harmed", 10240, {40, 256}},
-                                   {"even", 10240}}),
-                    gradient("unused", 5000)};
+  const Model model{
+      flat("shard", {{"scaled", 25600, {100, 256}}, {"harmed", 10240, {40, 256}}, {"even", 10240}}),
+      gradient("unused", 5000)};
   World world = make_hosts("a");
   GradientExchange exchange(world[0], model, compressing("preset:lean"));
   for (unsigned step = 0; step < 2; ++step) {

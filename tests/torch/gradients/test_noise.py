@@ -42,7 +42,9 @@ def noise_after_steps(rank, kind, rules):
             model(side.random(step, 64, 256), side.random(step + 99, 64, 256)).backward()
         os.dup2(stderr, 2)
         lines.seek(0)
-        return noise_by_parameter(), re.findall(r"TERSUM_COMPRESSOR_RULES='(.*)=(.*)'", lines.read())
+        return noise_by_parameter(), re.findall(
+            r"TERSUM_COMPRESSOR_RULES='(.*)=(.*)'", lines.read()
+        )
 
 
 @pytest.mark.on_gpus_in_ci

@@ -15,8 +15,8 @@ from ... import _momentum, _waits
 from ..._velocity import load_velocities, velocities_of
 from .._errors import translated
 from .._wrappers import parameters_of
-from .clipping import Norms
 from .buckets import segments_in_bucket
+from .clipping import Norms
 from .exchange import Declared, Exchange
 from .turns import changes_state
 
