@@ -12,8 +12,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from .. import _optimizers
-from .._exchange.muon import is_named_after_muon
+from . import _optimizers
+from ._exchange.muon import is_named_after_muon
 
 _other_references: list[int] = []  # to each class of Muon, after the last search
 

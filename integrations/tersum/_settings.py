@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 
-from .._library import InvalidArgument, call
+from ._library import InvalidArgument, call
 
 
 def variable(name: str) -> str:

@@ -13,7 +13,7 @@ import torch
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .. import _patches, _torch_private
+from . import _patches, _torch_private
 
 # For all optimizers in order of creation, it tells which of their parameters were trainable then.
 flags = WeakIdKeyDictionary()
