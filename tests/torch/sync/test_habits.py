@@ -332,13 +332,14 @@ def loaded_at_own_pace(rank):
     optimizer.param_groups[0]["lr"] = 0
     assert torch.equal(train(model, optimizer, rank.rank, range(3)), flat(mlp()))
     model.load_state_dict(mlp(seed=7).state_dict())
-    with pytest.warns(UserWarning, match=r"call sync\(\) again"):
+    with pytest.raises(RuntimeError, match=r"call sync\(\) again"):
         train(model, optimizer, rank.rank, [0])
+    assert torch.equal(flat(model), flat(mlp(seed=7)))
     rounds.average()
     assert rounds.statistics()["steps"] == 7
 
 
-def test_ranks_at_their_own_pace_go_back_to_the_start_or_warn(run):
+def test_ranks_at_their_own_pace_go_back_to_the_start_or_refuse(run):
     run(loaded_at_own_pace)
 
 

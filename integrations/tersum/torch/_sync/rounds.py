@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import concurrent.futures
 import contextlib
-import warnings
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -221,7 +220,8 @@ class Rounds:
 
         A round communicates and overwrites the parameters. A part that was added later has its
         first round with the first part's next one. A part is removed once all its parameters have
-        been frozen and set aside.
+        been frozen and set aside. Under "adpsgd", "asp" and "ssp" it raises RuntimeError if weights
+        were loaded, because these have no round in which all ranks could start anew.
         """
         part.count_step()
         part.has_just_averaged = part.needs_gradients()
@@ -241,10 +241,9 @@ class Rounds:
         if not self._is_async:
             self._open_round(part)
         elif part.was_loaded:
-            warnings.warn(
-                f'"{self.method}" treats loaded weights as an update, and mixes them with the old '
-                "ones: call average() and close(), load the weights, and call sync() again",
-                stacklevel=2,
+            raise RuntimeError(
+                f'"{self.method}" would mix the loaded weights with the old ones: call average() '
+                "and close(), load the weights, and call sync() again"
             )
         with self._recorded():
             part.run_round()
