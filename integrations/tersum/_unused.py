@@ -19,11 +19,11 @@ _hooks: list[Any] = []
 _SUMS = "TERSUM_SUM_COMPRESSOR"
 _FOR_MODELS = (
     "no model uses it. It applies to DDP, FSDP and DeepSpeed under `python -m tersum.torch`, and "
-    "to compress(model) without a compressor."
+    "to compress(model) without {}."
 )
 _ADVICE = {
-    "TERSUM_COMPRESSOR": _FOR_MODELS,
-    "TERSUM_COMPRESSOR_RULES": _FOR_MODELS,
+    "TERSUM_COMPRESSOR": _FOR_MODELS.format("a compressor"),
+    "TERSUM_COMPRESSOR_RULES": _FOR_MODELS.format("rules"),
     _SUMS: 'it reaches no call of NCCL or Gloo. Use init_process_group("tersum"), or compress the '
     "gradients alone with TERSUM_COMPRESSOR under `python -m tersum.torch`.",
 }

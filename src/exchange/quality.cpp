@@ -193,7 +193,8 @@ void QualitySampler::report(const Sample& sample) const {
     return;
   log_->warn(fmt::format(
       "the noise of {} is {:.1f} times the gradient in a sample of {}, so Adam would move these "
-      "weights less. To give them more bits, set TERSUM_COMPRESSOR_RULES='{}={}'",
+      "weights less. To give them more bits, set TERSUM_COMPRESSOR_RULES='{}={}', or put this rule "
+      "before those that the job has",
       method.spec(), ratio, parameter.name, compressors::glob_for(parameter.name),
       quality::finer_than(method)));
 }
