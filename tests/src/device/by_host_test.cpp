@@ -269,7 +269,7 @@ TEST_F(DeviceByHost, ResidualsWithoutRoomNameThePresetThatKeepsNone) {
   World world = make_world(1);
   const Model model = on_device({gradient("huge", free_on_device() / 3, DType::BFloat16)});
   ExchangeOptions options;
-  options.compressor = "preset:small";
+  options.compressor = "qint:bits=4+ef";
   const Status status = thrown_by([&] { GradientExchange(world[0], model, options); });
   EXPECT_EQ(status.code(), Code::OutOfMemory);
   EXPECT_NE(status.message().find("preset:lean"), std::string::npos) << status.message();
