@@ -18,8 +18,8 @@ DIGITS = {"task": "a small convolutional network on digits", "optimizer": "sgd",
 TEXT = {"task": "a tiny transformer on the short text task", "optimizer": "adamw", "steps": 400}
 # The heading of each table, how its command begins, and its task.
 TABLES = [
-    ("Handwritten digits", r"tersum-compare +#", DIGITS),
-    ("English text letter by letter", r"tersum-compare +#", TEXT),
+    ("Handwritten digits", "tersum-compare qint", DIGITS),
+    ("English text letter by letter", "tersum-compare qint", TEXT),
     ("All methods on digits", "tersum-compare --all --tasks digits", DIGITS),
     ("All methods on text", "tersum-compare --all --tasks text", TEXT),
 ]

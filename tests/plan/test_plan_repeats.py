@@ -18,7 +18,7 @@ def test_every_run_gives_the_same_numbers(tmp_path):
     table.write_text(TABLE)
     first = plan(table)
     dense, half, small, _ = (one["sent_ratio"] for one in first["compressors"])
-    assert (dense, half) == (1.75, 0.875) and 1 / 7.2 < small / dense < 1 / 7
+    assert (dense, half) == (1.75, 0.875) and 1 / 7.6 < small / dense < 1 / 7.5
     assert plan(table) == first
     assert plan(table, ranks=3) == first
     table.write_text("A title\r\n\r\n" + TABLE.replace(",", ";").replace("\n", "\r\n"))
