@@ -66,7 +66,10 @@ def described(one: Planned) -> Gradient:
     """Converts a gradient's description to the struct of the C interface."""
     kind = math.prod(one.shape), one.dtype, one.position, one.compressor.encode() or None
     place = one.on_device, one.owner + 1
-    rows = [(its.name.encode(), its.size, *sizes_in(its.shape), its.first) for its in one.segments]
+    rows = [
+        _library.Segment(its.name.encode(), its.size, *sizes_in(its.shape), its.first)
+        for its in one.segments
+    ]
     segments = (_library.Segment * len(rows))(*rows), len(rows)
     return Gradient(
         one.name.encode(), *kind, *place, *sizes_in(one.shape), one.undoes_momentum, *segments
