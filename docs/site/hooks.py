@@ -60,7 +60,7 @@ def definitions() -> str:
     for path in (ROOT / "compressors").rglob("*.cpp"):
         text = path.read_text(encoding="utf-8")
         found = re.match(r"// (.*?): (.*(?:\n// .*)*)\n//\n((?://.*\n)+)", text)
-        if found and re.match(r"// (Operator|Source) ", found[3]):
+        if found and re.match(r"// (Columns|Operator|Source) ", found[3]):
             name, summary, body = (re.sub(r"(?m)^// ?", "", part) for part in found.groups())
             summary = f"{summary[0].upper()}{summary[1:]} See `{path.relative_to(ROOT)}`."
             sections[name] = f"## {name}\n\n{summary}\n\n```text\n{body}```\n"
