@@ -151,7 +151,7 @@ def keep_table(run: Run, step: Step, title: str) -> None:
 
 def run_main_job(run: Run, device: str) -> None:
     """Fine-tunes under fully_shard() without and with the variable, and judges as the demo does."""
-    model, mbit = main_job.fetch_model(), 500
+    model, mbit = main_job.fetch_model(None), 500
     hosts = two_hosts(run, f"{mbit}mbit")
     common = {"HF_HUB_OFFLINE": "1", **({"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {})}
     results = []
