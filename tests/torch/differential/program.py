@@ -280,6 +280,8 @@ def _fit_entry(p):
     if p.entry in ("server", "horovod"):
         p.reset("group")
     if p.entry == "lossy":
+        if p.restore == "resume" and p.scaler and p.passes > 1 and not p.no_sync:
+            p.avoid("lossy", "preset:small")  # after a skipped step, a resume has other draws
         p.compressor = LEAN if p.lean else p.lossy
         p.clip = "norm" if p.spike else p.clip
         if p.change in ("unfreeze", "add") and p.restore_at == p.change_at:
