@@ -16,6 +16,7 @@ from .common import (
     Local,
     Net,
     checkpoint,
+    gradient,
     new_scaler,
     sgd,
     sharded,
@@ -127,9 +128,27 @@ def ddp_overlap(run):
     return weights_of(model)
 
 
-def ddp_folder(run):
+def _stored_residuals(run, spec):
+    """Steps without gradients deliver them."""
     model = DDP(Net())
-    tt.compress(model, "preset:small")
+    tt.compress(model, spec)
+    _in_folder(run, tersum=_residuals(model))
+    before, optimizer = weights_of(model).clone(), torch.optim.SGD(model.parameters(), lr=1)
+    for step in range(6):
+        optimizer.zero_grad()
+        (0 * model(gradient(run.rank, step))).backward()
+        optimizer.step()
+    return before - weights_of(model)
+
+
+def ddp_folder(run):
+    """It was saved with preset:small, when that stood for this spec."""
+    spec = "qint:bits=4,block=64+ef"
+    if run.resumes:
+        stored, loaded = (_stored_residuals(run, one) for one in (spec, "preset:small"))
+        assert (loaded - stored).norm() < 0.001 * stored.norm()
+    model = DDP(Net())
+    tt.compress(model, spec)
     return _with_a_folder(run, model)
 
 
