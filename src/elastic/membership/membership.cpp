@@ -237,8 +237,12 @@ void Membership::digest() {
   has_guests_ = agreement_->has_guests();
   const bool has_ended = agreement_->has_job_ended() && !(may_found_ && seeds_.empty());
   const std::lock_guard lock(mutex_);
-  view_ = {report.epoch(), agreement_->is_refused(), has_ended,
-           !report.hears.empty() || report.formed, view_.failure};
+  view_ = {.epoch = report.epoch(),
+           .is_refused = agreement_->is_refused(),
+           .has_job_ended = has_ended,
+           .knows_job = !report.hears.empty() || report.formed,
+           .will_found = may_found_ && seeds_.empty() && report.job == 0,
+           .failure = view_.failure};
   calls_ = agreement_->calls();
   ++news_;
   changed_.notify_all();
@@ -314,6 +318,7 @@ EpochPtr Membership::seek(Stance stance, Clock::time_point deadline,
     }
     if (view.has_job_ended)
       throw Error(Code::PeerLost, "the job has ended before this rank could join it");
+    if (view.will_found) continue;  // It waits for no other rank, so no timeout applies.
     const auto now = Clock::now();
     if (view.knows_job) last_contact = now;
     const auto waited = std::chrono::duration_cast<std::chrono::milliseconds>(now - begin);

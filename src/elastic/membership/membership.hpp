@@ -77,6 +77,7 @@ class Membership {
   struct View {
     EpochPtr epoch;
     bool is_refused = false, has_job_ended = false, knows_job = false;
+    bool will_found = false;  ///< when the period has passed in which old members may call
     Status failure;
   };
 
