@@ -66,6 +66,32 @@ def test_the_program_gets_its_exception_and_can_go_on(moment, kind):
     assert said.count(TAKEN) == 1 and "leaves" not in said
 
 
+def signalled_at_the_start(rank):
+    from tersum.torch._trial.threads import Worker
+
+    order, signalled, start = [], threading.Event(), threading.Thread.start
+
+    def start_slowly(thread):
+        start(thread)
+        signalled.wait(0.2)  # An action that begins too early gets its time here.
+
+    def action():
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        signalled.set()
+        threading.Event().wait(0.1)
+        order.append("action")
+
+    signal.signal(signal.SIGINT, lambda *_: order.append("handler"))
+    threading.Thread.start = start_slowly
+    Worker(action, torch.device("cpu")).run_to_end()
+    threading.Thread.start = start
+    assert order == ["action", "handler"]
+
+
+def test_a_handler_waits_for_the_trial_even_if_its_thread_is_quick():
+    run(signalled_at_the_start, auto=LEAN)
+
+
 def interrupted_while_scoring(rank):
     interrupt_at("link", KeyboardInterrupt)
     model = wrapped("fsdp2")

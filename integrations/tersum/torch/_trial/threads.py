@@ -9,6 +9,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import math
+import operator
 import threading
 import time
 import traceback
@@ -29,14 +30,16 @@ class Worker(Generic[_Result]):
         """Prepares the thread, which computes on `device`."""
         self._future: concurrent.futures.Future[_Result] = concurrent.futures.Future()
         self._ended: torch.futures.Future[None] = torch.futures.Future()
+        self._gate = threading.Lock()  # The action does not begin while this is held.
         self._thread = threading.Thread(
             target=self._work, args=(action, device), name="tersum-trial", daemon=True
         )
 
     def _work(self, action: Callable[[], _Result], device: torch.device) -> None:
         """Runs the action, unless an interrupt has come first."""
-        if not self._future.set_running_or_notify_cancel():
-            return
+        with self._gate:
+            if not self._future.set_running_or_notify_cancel():
+                return
         try:
             _devices.choose_for_new_thread(device)
             self._future.set_result(action())
@@ -51,10 +54,15 @@ class Worker(Generic[_Result]):
 
         So a handler never finds the job's process group in use.
         """
+        # Python runs handlers between bytecodes. These two calls are native, and have none between.
+        begin_and_wait = self._gate.release, super(torch.futures.Future, self._ended).wait
+        self._gate.acquire()
         try:
             self._thread.start()
-            self._ended.wait()
+            list(map(operator.call, begin_and_wait))
         finally:
+            if self._future.cancel():
+                self._gate.release()
             self.has_ended(math.inf)
         return self._future.result()
 
