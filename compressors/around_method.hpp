@@ -4,13 +4,14 @@
 #include <memory>
 #include <string>
 
+#include "compressors/recipe.hpp"
 #include "compressors/run_decoder.hpp"
 #include "tersum/compressor.hpp"
 
 namespace tersum::compressors {
 
 /// Does all but compress() and the state as the method does it.
-class AroundMethod : public Compressor, public RunwiseMethod {
+class AroundMethod : public Compressor, public RunwiseMethod, public HasRecipe {
  public:
   const Compressor& base() const noexcept { return *base_; }
   const CompressorTraits& traits() const noexcept final { return traits_; }
@@ -38,6 +39,8 @@ class AroundMethod : public Compressor, public RunwiseMethod {
                   std::span<float> values) const final {
     base_->clear_sent(payload, context, values);
   }
+
+  void describe(Recipe& recipe) const override { recipe = recipe_of(*base_); }
 
  protected:
   AroundMethod(std::shared_ptr<const Compressor> base, std::string spec, CompressorTraits traits)

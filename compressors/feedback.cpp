@@ -50,6 +50,10 @@ class Feedback final : public AroundMethod {
     return bytes;
   }
 
+  void describe(Recipe& recipe) const override {
+    recipe = recipe_with_feedback<Memory>(base(), factors_);
+  }
+
  private:
   FeedbackFactors factors_;
   std::shared_ptr<const Compressor> reducer_;

@@ -23,7 +23,9 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <type_traits>
 
+#include "compressors/recipe.hpp"
 #include "compressors/state/carried_residual.hpp"
 #include "tersum/rounds.hpp"
 
@@ -39,6 +41,18 @@ struct FeedbackOptions {
   std::string text() const;
   FeedbackFactors factors() const;
 };
+
+/// Returns the recipe of `base` with feedback. Memory is CarriedInFull or CarriedInSmall.
+template <class Memory>
+Recipe recipe_with_feedback(const Compressor& base, const FeedbackFactors& factors) {
+  Recipe recipe = recipe_of(base);
+  recipe.residual =
+      std::is_same_v<Memory, CarriedInFull> ? Recipe::Residual::Full : Recipe::Residual::Small;
+  recipe.sent = factors.sent;
+  recipe.kept = factors.kept;
+  recipe.momentum = factors.momentum;
+  return recipe;
+}
 
 /// `base` with error feedback. Error InvalidArgument if feedback makes no sense for `base`: it loses
 /// nothing, or its error is not contractive.

@@ -16,6 +16,7 @@
 #include "compressors/decorators.hpp"
 #include "compressors/feedback.hpp"
 #include "compressors/kernels/kernels.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/state/step_buffers.hpp"
 
 namespace tersum::compressors {
@@ -62,6 +63,11 @@ class Ef21 final : public AroundMethod {
     kernels::add(result.data(), 1, buffers.current(kResult, offset), result.data(), count);
     std::ranges::copy(result, next);
     kernels::zero_nonfinite(next, count);
+  }
+
+  void describe(Recipe& recipe) const override {
+    recipe = recipe_of(base());
+    recipe.residual = Recipe::Residual::Changes;
   }
 
  private:

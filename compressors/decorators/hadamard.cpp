@@ -31,6 +31,7 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/kernels/rotation.hpp"
 #include "compressors/methods/coded.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/wire/block_scales.hpp"
 #include "compressors/wire/philox.hpp"
 #include "compressors/wire/wire_ids.hpp"
@@ -40,13 +41,11 @@ namespace {
 
 constexpr std::size_t kRotated = 4096;
 
-enum class RotationScale : std::uint8_t { None, Nearest, Unbiased };
-
 kernels::Rotation rotation_of(const SliceContext& context) {
   return {draw_stream(context, Purpose::Rotation), context.offset, kRotated};
 }
 
-class Rotated final : public Compressor, public SecondStage {
+class Rotated final : public Compressor, public SecondStage, public HasRecipe {
  public:
   Rotated(std::shared_ptr<const Compressor> base, RotationScale scale, const std::string& decorator)
       : base_(std::move(base)),
@@ -137,6 +136,11 @@ class Rotated final : public Compressor, public SecondStage {
     unpack_payload(*base_, body.first(body.size() - scales), count, columns,
                    out.first(out.size() - scales));
     std::ranges::copy(body.last(scales), out.last(scales).begin());
+  }
+
+  void describe(Recipe& recipe) const override {
+    recipe = recipe_of(*base_);
+    recipe.rotation = scale_;
   }
 
  private:

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "compressors/decorators.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/wire/wire_ids.hpp"
 
@@ -24,7 +25,7 @@ Bias joined(Bias a, Bias b) {
   return a == b ? a : Bias::Neither;
 }
 
-class WithValues final : public Compressor, public SparseCoder {
+class WithValues final : public Compressor, public SparseCoder, public HasRecipe {
  public:
   WithValues(std::shared_ptr<const Compressor> sparse, const ValueSource& source,
              std::shared_ptr<const Compressor> quantiser)
@@ -105,6 +106,11 @@ class WithValues final : public Compressor, public SparseCoder {
                   std::span<float> values) const override {
     for (const Element& one : entries_in(payload, context, values.size()))
       if (one.value != 0) values[one.position] = 0;
+  }
+
+  void describe(Recipe& recipe) const override {
+    recipe = recipe_of(*sparse_);
+    recipe.quantises_values = true;
   }
 
  private:

@@ -6,6 +6,7 @@
 
 #include "compressors/around_method.hpp"
 #include "compressors/decorators.hpp"
+#include "compressors/recipe.hpp"
 #include "tersum/rounds.hpp"
 
 namespace tersum::compressors {
@@ -35,7 +36,7 @@ class Warmed final : public AroundMethod {
   std::shared_ptr<const Compressor> reducer() const override { return base().reducer(); }
 };
 
-class WarmedRounds final : public RoundsCompressor {
+class WarmedRounds final : public RoundsCompressor, public HasRecipe {
  public:
   WarmedRounds(std::shared_ptr<const RoundsCompressor> base, std::string spec, std::uint64_t steps)
       : base_(std::move(base)), spec_(std::move(spec)), traits_(warmed(base_->traits(), steps)) {}
@@ -47,6 +48,8 @@ class WarmedRounds final : public RoundsCompressor {
       std::span<const std::size_t> shape) const override {
     return base_->make_shaped_state(shape);
   }
+
+  void describe(Recipe& recipe) const override { recipe = recipe_of(*base_); }
 
  private:
   std::shared_ptr<const RoundsCompressor> base_;

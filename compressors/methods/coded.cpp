@@ -4,6 +4,7 @@
 #include <vector>
 
 #include "compressors/around_method.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/selection/sparse_coder.hpp"
 #include "compressors/state/carried.hpp"
 #include "compressors/wire/payload.hpp"
@@ -14,7 +15,7 @@ namespace {
 constexpr std::uint8_t kCoded = 0x80;
 constexpr std::size_t kSizeBytes = sizeof(std::uint32_t);
 
-class Coded : public Compressor, public SecondStage {
+class Coded : public Compressor, public SecondStage, public HasRecipe {
  public:
   Coded(std::shared_ptr<const Compressor> base, std::shared_ptr<const BodyCode> code,
         std::string_view decorator)
@@ -112,6 +113,8 @@ class Coded : public Compressor, public SecondStage {
     store(room.data(), 0, header);
     return room;
   }
+
+  void describe(Recipe& recipe) const override { recipe = recipe_of(*base_); }
 
  protected:
   std::shared_ptr<const Compressor> base_;

@@ -7,7 +7,7 @@ namespace {
 
 /// Memory: CarriedInFull or CarriedInSmall.
 template <class Memory>
-class FeedbackInRounds final : public RoundsMethod {
+class FeedbackInRounds final : public RoundsMethod, public HasRecipe {
  public:
   FeedbackInRounds(std::shared_ptr<const RoundsCompressor> base, const FeedbackOptions& options)
       : RoundsMethod(with_state(base->traits()), base->spec() + options.text()),
@@ -31,6 +31,10 @@ class FeedbackInRounds final : public RoundsMethod {
     for (Rounds rounds = base_->exchange(inner); rounds.next();) co_yield rounds.round();
     carried.keep(0, rest, nullptr);
     carried.finish();
+  }
+
+  void describe(Recipe& recipe) const override {
+    recipe = recipe_with_feedback<Memory>(*base_, factors_);
   }
 
  private:

@@ -16,6 +16,7 @@
 
 #include "compressors/kernels/convert.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/rounds/method.hpp"
 #include "compressors/rounds/moments.hpp"
 #include "compressors/state/common_state.hpp"
@@ -24,7 +25,7 @@
 namespace tersum::compressors {
 namespace {
 
-class IntSgd final : public RoundsMethod {
+class IntSgd final : public RoundsMethod, public HasRecipe {
  public:
   explicit IntSgd(int bits)
       : RoundsMethod({.name = "intsgd",
@@ -58,6 +59,8 @@ class IntSgd final : public RoundsMethod {
     *state.next(0, 0) = static_cast<float>(size > 0 ? 0.9 * size + 0.1 * latest : latest);
     state.mark_written(0, 1);
   }
+
+  void describe(Recipe& recipe) const override { recipe.bits = static_cast<unsigned>(bits_); }
 
  private:
   template <class Integer>

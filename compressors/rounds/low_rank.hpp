@@ -6,6 +6,7 @@
 #include <span>
 #include <string>
 
+#include "compressors/recipe.hpp"
 #include "compressors/rounds/method.hpp"
 
 namespace tersum::compressors {
@@ -42,11 +43,13 @@ void fill_empty_columns(float* factor, std::size_t length, std::size_t rank,
 
 /// What powersgd and acpsgd have in common: a sum becomes the product of two thin factors, which the
 /// next step starts from. What is no matrix is summed as it is.
-class LowRankMethod : public RoundsMethod {
+class LowRankMethod : public RoundsMethod, public HasRecipe {
  public:
   std::unique_ptr<CompressorState> make_shaped_state(
       std::span<const std::size_t> shape) const final;
   Rounds exchange(Contribution part) const final;
+
+  void describe(Recipe& recipe) const override { recipe.rank = rank_; }
 
  protected:
   /// Parameter "rank".

@@ -17,6 +17,7 @@
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/rounds/method.hpp"
 #include "compressors/rounds/owners.hpp"
 #include "compressors/text.hpp"
@@ -90,7 +91,7 @@ class Votes final : public ShareCodec {
   std::vector<int> negative_;
 };
 
-class SignSgd final : public RoundsMethod {
+class SignSgd final : public RoundsMethod, public HasRecipe {
  public:
   explicit SignSgd(double momentum)
       : RoundsMethod({.name = "signsgd",
@@ -127,6 +128,8 @@ class SignSgd final : public RoundsMethod {
     kernels::zero_nonfinite(state.next(0, 0), count);
     state.mark_written(0, count);
   }
+
+  void describe(Recipe& recipe) const override { recipe.vote_momentum = momentum_; }
 
  private:
   float momentum_;

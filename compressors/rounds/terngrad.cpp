@@ -15,6 +15,7 @@
 #include <limits>
 
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/rounds/code_sums.hpp"
 #include "compressors/rounds/method.hpp"
 #include "compressors/rounds/moments.hpp"
@@ -24,7 +25,7 @@
 namespace tersum::compressors {
 namespace {
 
-class TernGrad final : public RoundsMethod {
+class TernGrad final : public RoundsMethod, public HasRecipe {
  public:
   explicit TernGrad(double clip)
       : RoundsMethod({.name = "terngrad",
@@ -57,6 +58,8 @@ class TernGrad final : public RoundsMethod {
       co_yield rounds.round();
     for (std::size_t i = 0; i < count; ++i) part.sum[i] = scale * static_cast<float>(sums[i]);
   }
+
+  void describe(Recipe& recipe) const override { recipe.clip = clip_; }
 
  private:
   static void ternarise(const Contribution& part, float limit, float scale,

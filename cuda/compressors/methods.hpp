@@ -12,7 +12,7 @@
 
 namespace tersum::gpu {
 
-/// A canonical spec taken apart: only what its method has is set.
+/// What the tuned kernels take from a compressor. Each reads only what its method has.
 struct MethodParameters {
   std::string spec;
   std::uint16_t wire_id = 0;
@@ -26,7 +26,7 @@ struct MethodParameters {
   float momentum = 0;
 };
 
-/// Reads the canonical spec of a built-in compressor; nothing if no GPU form can have it.
+/// Reads the recipe of a built-in compressor; nothing if no GPU form can have it.
 std::optional<MethodParameters> read_parameters(const Compressor& compressor);
 
 std::unique_ptr<DeviceCompressor> make_device_cast(const MethodParameters& parameters, DType dtype);

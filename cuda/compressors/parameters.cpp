@@ -89,8 +89,7 @@ std::unique_ptr<DeviceCompressor> make_tuned(const MethodParameters& parameters)
 /// The twin of a rotation around a quantiser that has tuned kernels only; else null.
 std::unique_ptr<twins::Coder> rotate_tuned(const twins::Recipe& recipe) {
   if (!recipe.rotation) return nullptr;
-  const std::string bits = recipe.values.contains("bits") ? ":bits=" + recipe.values.at("bits") : "";
-  const auto inner = make_compressor(recipe.method + bits);
+  const Compressor* const inner = recipe.method;
   const MethodParameters parameters = *read_parameters(*inner);
   auto kernels = make_tuned(parameters);
   if (!kernels) return nullptr;
@@ -112,32 +111,33 @@ std::unique_ptr<DeviceCompressor> make_plain(MethodParameters parameters,
 }  // namespace
 
 std::optional<MethodParameters> read_parameters(const Compressor& compressor) {
-  const auto recipe = twins::Recipe::of(compressor);
+  const auto recipe = twins::recipe_for_gpu(compressor);
   if (!recipe) return std::nullopt;
   const CompressorTraits& traits = compressor.traits();
-  compressors::KeepRule keep{recipe->number("ratio"), recipe->count("k")};
-  if (recipe->method == "chunkedtopk") keep = {recipe->number("k") / recipe->number("chunk"), 0};
+  const twins::Feedback feedback = twins::Feedback::of(*recipe);
+  compressors::KeepRule keep = recipe->keep;
+  if (recipe->chunk > 0) keep = {static_cast<double>(keep.k) / static_cast<double>(recipe->chunk), 0};
   return MethodParameters{
       .spec = compressor.spec(),
       .wire_id = traits.wire_id,
-      .has_kernels = traits.wire_id <= compressors::wire_id::kSign && recipe->feedback.is_plain(),
+      .has_kernels = traits.wire_id <= compressors::wire_id::kSign && feedback.is_plain(),
       .keep = keep,
-      .unbiased = recipe->is("scale", "unbiased"),
-      .bits = static_cast<int>(recipe->count("bits")),
+      .unbiased = recipe->method->traits().bias == Bias::Unbiased,
+      .bits = static_cast<int>(recipe->bits),
       .block = traits.block_count > 1 ? traits.block_count : 0,
-      .stochastic = recipe->is("rounding", "stochastic"),
-      .arrays = recipe->feedback.arrays,
-      .momentum = recipe->feedback.momentum};
+      .stochastic = recipe->method->traits().randomised,
+      .arrays = feedback.arrays,
+      .momentum = feedback.momentum};
 }
 
 std::unique_ptr<DeviceCompressor> DeviceCompressor::make(const Compressor& compressor) {
   const auto parameters = read_parameters(compressor);
   if (!parameters) return nullptr;
   if (parameters->has_kernels) return make_tuned(*parameters);
-  const twins::Recipe recipe = *twins::Recipe::of(compressor);
+  const twins::Recipe recipe = compressors::recipe_of(compressor);
   auto plain = make_plain(*parameters, recipe);
-  if (!plain || recipe.feedback.arrays == 0) return plain;
-  return with_device_feedback(std::move(plain), recipe.feedback);
+  if (!plain || parameters->arrays == 0) return plain;
+  return with_device_feedback(std::move(plain), twins::Feedback::of(recipe));
 }
 
 }  // namespace tersum::gpu

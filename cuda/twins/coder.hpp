@@ -41,7 +41,7 @@ class Coder {
   /// Null if the method has no such twin.
   static std::unique_ptr<Coder> make(const Recipe& recipe);
   /// `base`, a quantiser that needs no workspace, with "+hadamard".
-  static std::unique_ptr<Coder> rotated(std::unique_ptr<Coder> base, const std::string& scale);
+  static std::unique_ptr<Coder> rotated(std::unique_ptr<Coder> base, RotationScale scale);
 
   std::size_t payload_bytes(std::size_t count) const {
     return sizeof(PayloadHeader) + body_bytes(count);

@@ -82,9 +82,7 @@ class Demo final : public RoundsTwin {
 }  // namespace
 
 std::unique_ptr<RoundsTwin> make_demo(const Recipe& recipe) {
-  return std::make_unique<Demo>(compressors::demo::Options{
-      recipe.count("k"), static_cast<float>(recipe.number("beta")),
-      static_cast<float>(recipe.number("alpha")), recipe.is("average", "senders")});
+  return std::make_unique<Demo>(recipe.transform);
 }
 
 }  // namespace tersum::gpu::twins

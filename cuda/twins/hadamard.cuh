@@ -11,13 +11,11 @@ class Rotated final : public Coder {
   static constexpr std::size_t kBlock = 4096;
 
   /// `base` is a quantiser, which needs no workspace.
-  Rotated(std::unique_ptr<Coder> base, const std::string& scale)
-      : Coder(compressors::wire_id::kHadamard, scale == "none"      ? 0
-                                               : scale == "nearest" ? 1
-                                                                    : 2),
+  Rotated(std::unique_ptr<Coder> base, RotationScale scale)
+      : Coder(compressors::wire_id::kHadamard, static_cast<unsigned>(scale)),
         base_(std::move(base)),
-        scaled_(scale != "none"),
-        nearest_(scale == "nearest") {}
+        scaled_(scale != RotationScale::None),
+        nearest_(scale == RotationScale::Nearest) {}
 
   std::size_t body_bytes(std::size_t count) const override {
     return base_->payload_bytes(count) + (scaled_ ? groups_of(count, kBlock) * sizeof(float) : 0);

@@ -397,40 +397,49 @@ std::unique_ptr<Coder> quantiser(std::uint16_t wire_id, unsigned flags, unsigned
 inline std::unique_ptr<Coder> make_quantiser(const Recipe& recipe) {
   namespace id = compressors::wire_id;
   using compressors::kE2M1;
-  const std::string& method = recipe.method;
-  const FloatScales blocks{recipe.count("block")};
-  const auto bits = static_cast<unsigned>(recipe.count("bits"));
-  const bool stochastic = recipe.is("rounding", "stochastic"), wide = recipe.is("format", "e5m2");
+  const CompressorTraits& traits = recipe.method->traits();
+  const FloatScales blocks{traits.block_count};
+  const unsigned bits = recipe.bits;
+  const bool stochastic = traits.randomised, wide = recipe.wide_range;
   const compressors::SmallFloat byte = wide ? compressors::kE5M2 : compressors::kE4M3;
-  if (method == "sign") return quantiser(id::kSign, 0, 1, Sign{blocks});
-  if (method == "onebit") return quantiser(id::kOneBit, 0, 1, OneBit{blocks.block});
-  if (method == "twobit") return quantiser(id::kTwoBit, 0, 2, TwoBit{blocks.block});
-  if (method == "natural") return quantiser(id::kNatural, 0, 1, Natural{});
-  if (method == "fp8")
-    return quantiser(id::kFp8, wide, 8, Scaled<Floats>{blocks, {byte, byte.largest, false}});
-  if (method == "mxfp8") return quantiser(id::kMxFp8, wide, 8, Microscaling{{byte, 1, false}});
-  if (method == "mxfp4") return quantiser(id::kMxFp4, 0, 4, Microscaling{{kE2M1, 1, false}});
-  if (method == "nvfp4")
-    return quantiser(id::kNvFp4, 0, 4, NvFp4{{kE2M1, kE2M1.largest, stochastic}});
-  if (method == "qint") {
-    const Levels levels{bits, static_cast<float>((1 << (bits - 1)) - 1), stochastic};
-    return quantiser(id::kQInt, bits, bits, Scaled<Levels>{blocks, levels});
+  switch (const std::uint16_t method = traits.wire_id) {
+    case id::kSign:
+      return quantiser(method, 0, 1, Sign{blocks});
+    case id::kOneBit:
+      return quantiser(method, 0, 1, OneBit{blocks.block});
+    case id::kTwoBit:
+      return quantiser(method, 0, 2, TwoBit{blocks.block});
+    case id::kNatural:
+      return quantiser(method, 0, 1, Natural{});
+    case id::kFp8:
+      return quantiser(method, wide, 8, Scaled<Floats>{blocks, {byte, byte.largest, false}});
+    case id::kMxFp8:
+      return quantiser(method, wide, 8, Microscaling{{byte, 1, false}});
+    case id::kMxFp4:
+      return quantiser(method, 0, 4, Microscaling{{kE2M1, 1, false}});
+    case id::kNvFp4:
+      return quantiser(method, 0, 4, NvFp4{{kE2M1, kE2M1.largest, stochastic}});
+    case id::kQInt: {
+      const Levels levels{bits, static_cast<float>((1 << (bits - 1)) - 1), stochastic};
+      return quantiser(method, bits, bits, Scaled<Levels>{blocks, levels});
+    }
+    case id::kNuqsgd: {
+      const Floats powers{{static_cast<int>(bits), 0, 2 - (1 << (bits - 1)), 1}, 1, true};
+      return quantiser(method, bits, bits, Scaled<Floats>{blocks, powers, true});
+    }
+    case id::kQsgd:
+    case id::kEcq: {
+      const unsigned top = recipe.levels;
+      const Levels levels{static_cast<unsigned>(std::bit_width(2 * top)), static_cast<float>(top),
+                          true};
+      return quantiser(method, top, levels.bits, Scaled<Levels>{blocks, levels, recipe.euclidean});
+    }
+    case id::kThreeLc:
+      return quantiser<Ternary>(method, 0, 2,
+                                Scaled<Levels>{blocks, {2, 1, false}, false, recipe.sparsity});
+    default:
+      return nullptr;
   }
-  if (method == "nuqsgd") {
-    const Floats powers{{static_cast<int>(bits), 0, 2 - (1 << (bits - 1)), 1}, 1, true};
-    return quantiser(id::kNuqsgd, bits, bits, Scaled<Floats>{blocks, powers, true});
-  }
-  if (method == "qsgd" || method == "ecq") {
-    const auto top = static_cast<unsigned>(recipe.count("levels"));
-    const Levels levels{static_cast<unsigned>(std::bit_width(2 * top)), static_cast<float>(top),
-                        true};
-    return quantiser(method == "ecq" ? id::kEcq : id::kQsgd, top, levels.bits,
-                     Scaled<Levels>{blocks, levels, recipe.is("norm", "l2")});
-  }
-  if (method != "3lc") return nullptr;
-  const auto sparsity = static_cast<float>(recipe.number("sparsity"));
-  return quantiser<Ternary>(id::kThreeLc, 0, 2,
-                            Scaled<Levels>{blocks, {2, 1, false}, false, sparsity});
 }
 
 }  // namespace tersum::gpu::twins

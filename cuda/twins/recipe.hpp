@@ -2,16 +2,19 @@
 #pragma once
 
 #include <cstddef>
-#include <map>
 #include <optional>
-#include <string>
 
-#include "tersum/compressor.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::gpu::twins {
 
+using compressors::Recipe;
+using compressors::RotationScale;
+
 /// As compressors::FeedbackFactors.
 struct Feedback {
+  static Feedback of(const Recipe& recipe);
+
   std::size_t arrays = 0;  ///< 0: no feedback, 1: a residual, 2: and a velocity
   float sent = 1, kept = 1, momentum = 0;
   enum Kind {
@@ -39,21 +42,8 @@ struct Arrays {
   float* velocity_next = nullptr;
 };
 
-/// The canonical spec of a compressor, taken apart.
-struct Recipe {
-  /// Nothing for methods from outside, and for decorators that no GPU form has.
-  static std::optional<Recipe> of(const Compressor& compressor);
-
-  /// 0 if the method has no such parameter.
-  double number(const std::string& key) const;
-  std::size_t count(const std::string& key) const { return static_cast<std::size_t>(number(key)); }
-  bool is(const std::string& key, const std::string& value) const;
-
-  std::string method;  ///< of a chain, the first one
-  std::map<std::string, std::string> values;
-  std::optional<std::string> rotation;  ///< the scale of "+hadamard"
-  Feedback feedback;
-};
+/// Returns nothing for methods from outside, and for payloads of a layout that no twin knows.
+std::optional<Recipe> recipe_for_gpu(const Compressor& compressor);
 
 /// residual_next = gradient + factor * residual; with a velocity, its next values in place of the gradient.
 void add_residual(tersum::Stream stream, const float* gradient, std::size_t count, float factor,

@@ -11,6 +11,7 @@
 #include "compressors/rounds/low_rank.hpp"
 #include "compressors/rounds/thc.hpp"
 #include "compressors/wire/partition.hpp"
+#include "compressors/wire/wire_ids.hpp"
 #include "cuda/twins/demo.hpp"
 #include "cuda/twins/feedback.hpp"
 #include "cuda/twins/passes.cuh"
@@ -445,24 +446,34 @@ class WithFeedback final : public RoundsTwin {
 };
 
 std::unique_ptr<RoundsTwin> make_method(const Recipe& recipe) {
-  if (recipe.method == "powersgd" || recipe.method == "acpsgd")
-    return std::make_unique<PowerSgd>(recipe.count("rank"), recipe.method == "acpsgd");
-  if (recipe.method == "terngrad") return std::make_unique<TernGrad>(recipe.number("clip"));
-  if (recipe.method == "signsgd") return std::make_unique<SignSgd>(recipe.number("momentum"));
-  if (recipe.method == "thc") return std::make_unique<Thc>();
-  if (recipe.method == "demo") return make_demo(recipe);
-  if (recipe.method != "intsgd") return make_sparse_rounds(recipe);
-  if (recipe.is("bits", "8")) return std::make_unique<IntSgd<std::int8_t>>();
-  return std::make_unique<IntSgd<std::int32_t>>();
+  namespace id = compressors::wire_id;
+  switch (const std::uint16_t method = recipe.method->traits().wire_id) {
+    case id::kPowerSgd:
+    case id::kAcpSgd:
+      return std::make_unique<PowerSgd>(recipe.rank, method == id::kAcpSgd);
+    case id::kTernGrad:
+      return std::make_unique<TernGrad>(recipe.clip);
+    case id::kSignSgd:
+      return std::make_unique<SignSgd>(recipe.vote_momentum);
+    case id::kThc:
+      return std::make_unique<Thc>();
+    case id::kDemo:
+      return make_demo(recipe);
+    case id::kIntSgd:
+      if (recipe.bits == 8) return std::make_unique<IntSgd<std::int8_t>>();
+      return std::make_unique<IntSgd<std::int32_t>>();
+    default:
+      return make_sparse_rounds(recipe);
+  }
 }
 
 }  // namespace
 
 std::unique_ptr<RoundsTwin> RoundsTwin::make(const Compressor& compressor) {
-  const auto recipe = Recipe::of(compressor);
+  const auto recipe = recipe_for_gpu(compressor);
   auto twin = recipe ? make_method(*recipe) : nullptr;
-  if (!twin || recipe->feedback.arrays == 0) return twin;
-  return std::make_unique<WithFeedback>(std::move(twin), recipe->feedback);
+  if (!twin || recipe->residual == Recipe::Residual::None) return twin;
+  return std::make_unique<WithFeedback>(std::move(twin), Feedback::of(*recipe));
 }
 
 }  // namespace tersum::gpu::twins

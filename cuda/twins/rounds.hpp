@@ -27,7 +27,7 @@ struct DeviceContribution : Contribution {
 class RoundsTwin {
  public:
   virtual ~RoundsTwin() = default;
-  /// Null if the compressor has no such twin.
+  /// Null if the compressor has no such twin. It must outlive the twin.
   static std::unique_ptr<RoundsTwin> make(const Compressor& compressor);
 
   /// Arrays of a gradient's size that it keeps on the device.

@@ -44,14 +44,13 @@ void copy([[maybe_unused]] tersum::Stream stream, void* to, const void* from, st
 }
 
 std::unique_ptr<Coder> Coder::make(const Recipe& recipe) {
-  if (recipe.method == "chunkedtopk")
-    return std::make_unique<ChunkedTopK>(recipe.count("chunk"), recipe.count("k"));
+  if (recipe.chunk > 0) return std::make_unique<ChunkedTopK>(recipe.chunk, recipe.keep.k);
   auto coder = make_quantiser(recipe);
   if (!coder || !recipe.rotation) return coder;
   return rotated(std::move(coder), *recipe.rotation);
 }
 
-std::unique_ptr<Coder> Coder::rotated(std::unique_ptr<Coder> base, const std::string& scale) {
+std::unique_ptr<Coder> Coder::rotated(std::unique_ptr<Coder> base, RotationScale scale) {
   return std::make_unique<Rotated>(std::move(base), scale);
 }
 

@@ -17,7 +17,7 @@ namespace twins = gpu::twins;
 constexpr std::byte kUnwritten{0xa5};
 
 std::unique_ptr<twins::Coder> coder_of(const Compressor& compressor) {
-  const auto recipe = twins::Recipe::of(compressor);
+  const auto recipe = twins::recipe_for_gpu(compressor);
   return recipe ? twins::Coder::make(*recipe) : nullptr;
 }
 
@@ -94,7 +94,7 @@ class PayloadTwin : public testing::TestWithParam<std::string> {
 };
 
 TEST_P(PayloadTwin, HasThePayloadsStatesAndValuesOfTheCpu) {
-  const twins::Feedback feedback = twins::Recipe::of(*cpu)->feedback;
+  const twins::Feedback feedback = twins::Feedback::of(compressors::recipe_of(*cpu));
   const std::size_t offset = cpu->traits().block_count % 4096;
   for (const std::string& kind : input_kinds())
     for (const std::size_t count : {0, 1, 33, 512, 4096 + 203}) {

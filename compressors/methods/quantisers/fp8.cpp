@@ -17,11 +17,12 @@
 // Exchange   recompress
 #include "compressors/methods.hpp"
 #include "compressors/methods/quantisers/small_float_method.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class Fp8 final : public SmallFloatMethod {
+class Fp8 final : public SmallFloatMethod, public HasRecipe {
  public:
   Fp8(const std::string& name, std::size_t block, const SmallFloat& format, std::uint8_t flags)
       : SmallFloatMethod({.name = "fp8",
@@ -32,6 +33,10 @@ class Fp8 final : public SmallFloatMethod {
                           .block_count = block},
                          "fp8:format=" + name + ",block=" + std::to_string(block), {block, 8},
                          flags, format, format.largest) {}
+
+  void describe(Recipe& recipe) const override {
+    recipe.wide_range = format().largest == kE5M2.largest;
+  }
 };
 
 }  // namespace

@@ -50,6 +50,7 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/kernels/lean_columns.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/run_decoder.hpp"
 #include "compressors/wire/payload.hpp"
 
@@ -92,7 +93,7 @@ class LeanRuns final : public RunDecoder {
   std::size_t end_;  // of the elements for which run_ has its factors
 };
 
-class Lean final : public Compressor, public RunwiseMethod {
+class Lean final : public Compressor, public RunwiseMethod, public HasRecipe {
  public:
   explicit Lean(int bits)
       : traits_{.name = "lean",
@@ -158,6 +159,8 @@ class Lean final : public Compressor, public RunwiseMethod {
                                         std::size_t count) const override {
     return std::make_unique<LeanRuns>(runs_of(payload, context, count));
   }
+
+  void describe(Recipe& recipe) const override { recipe.bits = static_cast<unsigned>(bits_); }
 
  private:
   LeanRuns runs_of(std::span<const std::byte> payload, const SliceContext& context,

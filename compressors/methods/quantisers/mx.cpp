@@ -22,11 +22,12 @@
 
 #include "compressors/methods.hpp"
 #include "compressors/methods/quantisers/small_float_method.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class Microscaling final : public SmallFloatMethod {
+class Microscaling final : public SmallFloatMethod, public HasRecipe {
  public:
   Microscaling(std::string_view name, std::uint16_t id, std::string spec, const SmallFloat& format,
                std::uint8_t flags)
@@ -39,6 +40,10 @@ class Microscaling final : public SmallFloatMethod {
                          std::move(spec),
                          {kMxBlock, static_cast<std::size_t>(format.bits), ScaleFormat::PowerOfTwo},
                          flags, format, 1.0f) {}
+
+  void describe(Recipe& recipe) const override {
+    recipe.wide_range = format().largest == kE5M2.largest;
+  }
 
  private:
   float scale_of(std::span<const float>, float largest) const override {

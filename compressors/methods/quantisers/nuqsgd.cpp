@@ -20,6 +20,7 @@
 // Exchange   recompress
 #include "compressors/methods.hpp"
 #include "compressors/methods/quantisers/small_float_method.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::compressors {
 namespace {
@@ -34,7 +35,7 @@ constexpr double variance(int bits, std::size_t block) {
   return 0.125 + static_cast<double>(block) * smallest * smallest / 4;
 }
 
-class Nuqsgd final : public SmallFloatMethod {
+class Nuqsgd final : public SmallFloatMethod, public HasRecipe {
  public:
   Nuqsgd(int bits, std::size_t block)
       : SmallFloatMethod({.name = "nuqsgd",
@@ -51,6 +52,10 @@ class Nuqsgd final : public SmallFloatMethod {
                          "nuqsgd:bits=" + std::to_string(bits) + ",block=" + std::to_string(block),
                          {block, static_cast<std::size_t>(bits)}, static_cast<std::uint8_t>(bits),
                          {bits, 0, smallest_exponent(bits), 1.0f}, 1.0f) {}
+
+  void describe(Recipe& recipe) const override {
+    recipe.bits = static_cast<unsigned>(layout().bits);
+  }
 
  private:
   float scale_of(std::span<const float> block, float largest) const override {

@@ -20,11 +20,12 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/block_method.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class QInt final : public BlockMethod {
+class QInt final : public BlockMethod, public HasRecipe {
  public:
   QInt(int bits, std::size_t block, bool stochastic)
       : BlockMethod({.name = "qint",
@@ -42,6 +43,10 @@ class QInt final : public BlockMethod {
                         ",rounding=" + (stochastic ? "stochastic" : "nearest"),
                     {block, static_cast<std::size_t>(bits)}, static_cast<std::uint8_t>(bits)),
         levels_((1 << (bits - 1)) - 1) {}
+
+  void describe(Recipe& recipe) const override {
+    recipe.bits = static_cast<unsigned>(layout().bits);
+  }
 
  private:
   void quantise(const float* x, float scale, const std::uint16_t* draws, std::int8_t* codes,

@@ -29,11 +29,12 @@
 #include "compressors/methods.hpp"
 #include "compressors/methods/block_method.hpp"
 #include "compressors/methods/quantisers/elias.hpp"
+#include "compressors/recipe.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class Qsgd final : public BlockMethod {
+class Qsgd final : public BlockMethod, public HasRecipe {
  public:
   Qsgd(std::string_view name, std::uint16_t id, const QsgdParameters& parameters)
       : BlockMethod({.name = name,
@@ -54,6 +55,11 @@ class Qsgd final : public BlockMethod {
                     static_cast<std::uint8_t>(parameters.levels)),
         levels_(parameters.levels),
         euclidean_(parameters.euclidean) {}
+
+  void describe(Recipe& recipe) const override {
+    recipe.levels = static_cast<unsigned>(levels_);
+    recipe.euclidean = euclidean_;
+  }
 
  private:
   float scale_of(std::span<const float> block, float largest) const override {

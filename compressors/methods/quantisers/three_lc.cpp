@@ -33,6 +33,7 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/coded.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/bit_stream.hpp"
 #include "compressors/wire/block_scales.hpp"
@@ -117,7 +118,7 @@ class ZeroRuns final : public BodyCode {
   BlockLayout layout_;
 };
 
-class ThreeLc final : public DenseMethod {
+class ThreeLc final : public DenseMethod, public HasRecipe {
  public:
   ThreeLc(double sparsity, std::size_t block)
       : DenseMethod({.name = "3lc",
@@ -131,6 +132,8 @@ class ThreeLc final : public DenseMethod {
         sparsity_(static_cast<float>(sparsity)) {}
 
   const BlockLayout& layout() const { return layout_; }
+
+  void describe(Recipe& recipe) const override { recipe.sparsity = sparsity_; }
 
  private:
   std::size_t body_bytes(std::size_t count) const override {

@@ -15,13 +15,14 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/methods.hpp"
 #include "compressors/methods/selecting_method.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/state/step_buffers.hpp"
 #include "compressors/text.hpp"
 
 namespace tersum::compressors {
 namespace {
 
-class AdaComp final : public SelectingMethod {
+class AdaComp final : public SelectingMethod, public HasRecipe {
  public:
   AdaComp(std::size_t bin, double factor)
       : SelectingMethod({.name = "adacomp",
@@ -53,6 +54,8 @@ class AdaComp final : public SelectingMethod {
   PassLimits limits(std::size_t count) const override {
     return {SelectingMethod::limits(count).elements, bins(count)};
   }
+
+  void describe(Recipe& recipe) const override { recipe.residual = Recipe::Residual::Full; }
 
  private:
   std::size_t bins(std::size_t count) const { return (count + bin_ - 1) / bin_; }

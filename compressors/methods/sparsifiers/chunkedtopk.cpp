@@ -22,6 +22,7 @@
 #include <cmath>
 
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/selection/largest.hpp"
 #include "compressors/sparse_method.hpp"
 #include "compressors/wire/bit_stream.hpp"
@@ -32,7 +33,7 @@ namespace {
 
 using Means = std::array<float, 4>;
 
-class ChunkedTopK final : public SparseMethod<ChunkedTopK> {
+class ChunkedTopK final : public SparseMethod<ChunkedTopK>, public HasRecipe {
  public:
   ChunkedTopK(std::size_t chunk, std::size_t k)
       : SparseMethod({.name = "chunkedtopk",
@@ -107,6 +108,11 @@ class ChunkedTopK final : public SparseMethod<ChunkedTopK> {
     }
     if (count > 0 && !check.bits_.at_end()) refuse_payload(traits(), "unused bits are set");
     return reader;
+  }
+
+  void describe(Recipe& recipe) const override {
+    recipe.chunk = chunk_;
+    recipe.keep.k = k_;
   }
 
  private:

@@ -8,6 +8,7 @@
 #include <string>
 
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/sparse_method.hpp"
 
 namespace tersum::compressors {
@@ -19,7 +20,8 @@ namespace tersum::compressors {
 template <class Places>
 class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>,
                           public ValueSource,
-                          public SparseCoder {
+                          public SparseCoder,
+                          public HasRecipe {
   using Base = SparseMethod<KnownPlaces<Places>>;
 
  public:
@@ -91,6 +93,8 @@ class KnownPlaces final : public SparseMethod<KnownPlaces<Places>>,
     const auto body = checked_body(this->traits(), 0, count, kept * sizeof(float), payload);
     return Reader(Places(context, count), kept, body.data());
   }
+
+  void describe(Recipe& recipe) const override { recipe.keep = this->rule_; }
 
  private:
   /// value(j): the element at the j-th place.

@@ -18,6 +18,7 @@
 #include <limits>
 
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/selection/largest.hpp"
 #include "compressors/run_decoder.hpp"
 #include "compressors/sparse_method.hpp"
@@ -67,7 +68,8 @@ class TopK final : public SparseMethod<TopK>,
                    public ValueSource,
                    public SparseCoder,
                    public PiecewiseMethod,
-                   public RunwiseMethod {
+                   public RunwiseMethod,
+                   public HasRecipe {
  public:
   explicit TopK(KeepRule rule)
       : SparseMethod({.name = "topk",
@@ -178,6 +180,8 @@ class TopK final : public SparseMethod<TopK>,
                                         std::size_t count) const override {
     return std::make_unique<Runs>(open(payload, context, count));
   }
+
+  void describe(Recipe& recipe) const override { recipe.keep = rule_; }
 
  private:
   static std::size_t body_bytes(const EliasFanoLayout& layout) {

@@ -28,6 +28,7 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/kernels/tiles.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/recipe.hpp"
 #include "compressors/rounds/method.hpp"
 #include "compressors/selection/largest.hpp"
 #include "compressors/text.hpp"
@@ -177,7 +178,7 @@ void decode(const Tiles& tiles, std::span<Reader> messages, bool over_senders, f
   }
 }
 
-class Demo final : public RoundsMethod {
+class Demo final : public RoundsMethod, public HasRecipe {
  public:
   Demo(const Options& options, std::string spec)
       : RoundsMethod({.name = "demo",
@@ -207,6 +208,8 @@ class Demo final : public RoundsMethod {
     }
     decode(tiles, messages, options_.over_senders, part.sum.data());
   }
+
+  void describe(Recipe& recipe) const override { recipe.transform = options_; }
 
  private:
   std::vector<std::byte> message_of(const Contribution& part, const Tiles& tiles) const {

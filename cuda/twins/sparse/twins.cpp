@@ -1,7 +1,6 @@
 #include "cuda/twins/sparse/twins.hpp"
 
 #include <algorithm>
-#include <string>
 #include <utility>
 
 #include "compressors/rounds/method.hpp"
@@ -17,8 +16,7 @@ using compressors::kWaitForPasses;
 
 class SparseRoundsTwin final : public RoundsTwin {
  public:
-  explicit SparseRoundsTwin(std::shared_ptr<const compressors::SparseRounds> method)
-      : method_(std::move(method)) {}
+  explicit SparseRoundsTwin(const compressors::SparseRounds* method) : method_(method) {}
 
   std::size_t arrays() const override { return method_->has_arrays() ? 2 : 0; }
   std::unique_ptr<CompressorState> make_host_state(std::span<const std::size_t>) const override {
@@ -41,23 +39,20 @@ class SparseRoundsTwin final : public RoundsTwin {
   }
 
  private:
-  std::shared_ptr<const compressors::SparseRounds> method_;
+  const compressors::SparseRounds* method_;
 };
 
 }  // namespace
 
 std::unique_ptr<RoundsTwin> make_sparse_rounds(const Recipe& recipe) {
-  std::string spec = recipe.method;
-  for (const auto& [key, value] : recipe.values)
-    spec.append(spec == recipe.method ? ":" : ",").append(key).append("=").append(value);
-  auto method = std::dynamic_pointer_cast<const compressors::SparseRounds>(make_compressor(spec));
-  return method ? std::make_unique<SparseRoundsTwin>(std::move(method)) : nullptr;
+  const auto* const method = dynamic_cast<const compressors::SparseRounds*>(recipe.method);
+  return method != nullptr ? std::make_unique<SparseRoundsTwin>(method) : nullptr;
 }
 
 std::unique_ptr<SparseTwin> SparseTwin::make(const Compressor& compressor) {
   const compressors::SparseCoder* const coder = compressors::sparse_coder_of(compressor);
-  const auto recipe = coder != nullptr ? Recipe::of(compressor) : std::nullopt;
-  return recipe ? std::make_unique<SparseTwin>(*coder, recipe->feedback) : nullptr;
+  const auto recipe = coder != nullptr ? recipe_for_gpu(compressor) : std::nullopt;
+  return recipe ? std::make_unique<SparseTwin>(*coder, Feedback::of(*recipe)) : nullptr;
 }
 
 /// More entries than elements are put after another wait.
