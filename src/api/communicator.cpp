@@ -210,6 +210,7 @@ Work start(CommunicatorState& state, CollectiveCall& call, bool on_device) {
   prepare(state, call, on_device);
   if (call.kind != CallKind::PointToPoint) call.draw = state.calls++;
   if (!on_device) return Work(start_on_host(state, call));
+  if (call.is_compressed_sum()) return Work(state.device_sums().start(call));
   auto& way = state.device_for(call);
   return Work(call.kind == CallKind::PointToPoint ? way.send_receive({&call, 1}) : way.start(call));
 }

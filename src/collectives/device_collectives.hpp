@@ -15,19 +15,9 @@ class CommunicatorState;
 namespace runtime {
 
 /// One communicator's way for tensors in device memory. Any thread.
-class DeviceCollectives {
+class DeviceCalls {
  public:
-  virtual ~DeviceCollectives() = default;
-
-  /// True if messages go this way, too; otherwise they have another one, from open_device_messages().
-  virtual bool carries_messages() const noexcept = 0;
-
-  /// True if calls with a compressor can go this way; otherwise see open_device_compressed().
-  virtual bool compresses() const noexcept { return false; }
-
-  /// Puts messages into their stream, which is the same for all. They are under way at once: none
-  /// waits for another one, but for those before it from the same rank to the same rank.
-  virtual std::shared_ptr<WorkState> send_receive(std::span<const CollectiveCall> messages) = 0;
+  virtual ~DeviceCalls() = default;
 
   /// Puts the call into its stream. The work is done when the stream has done it; that of a
   /// stream-ordered call or of one that is captured into a graph is done at once, and the call and
@@ -46,6 +36,20 @@ class DeviceCollectives {
 
   /// The engine is gone; works that are left only report what has happened to them.
   virtual void close() noexcept = 0;
+};
+
+/// A way that takes messages as well.
+class DeviceCollectives : public DeviceCalls {
+ public:
+  /// True if messages go this way, too; otherwise they have another one, from open_device_messages().
+  virtual bool carries_messages() const noexcept = 0;
+
+  /// True if calls with a compressor can go this way; otherwise see open_device_compressed().
+  virtual bool compresses() const noexcept { return false; }
+
+  /// Puts messages into their stream, which is the same for all. They are under way at once: none
+  /// waits for another one, but for those before it from the same rank to the same rank.
+  virtual std::shared_ptr<WorkState> send_receive(std::span<const CollectiveCall> messages) = 0;
 };
 
 /// What groups leave to those that come after them; null in builds without CUDA.
@@ -71,7 +75,7 @@ std::shared_ptr<DeviceCollectives> open_device_messages(CommunicatorState& commu
 std::shared_ptr<DeviceCollectives> open_device_compressed(CommunicatorState& communicator);
 
 /// A way for compressed sums, which the GPU encodes. Collective. It is in src/sums.
-std::shared_ptr<DeviceCollectives> open_device_sums(CommunicatorState& communicator);
+std::shared_ptr<DeviceCalls> open_device_sums(CommunicatorState& communicator);
 
 }  // namespace runtime
 }  // namespace tersum

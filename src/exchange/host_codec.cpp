@@ -134,7 +134,7 @@ class HostCodec final : public SliceCodec {
                                std::span<std::byte> out) override;
   Task<> store_sum(std::span<const PayloadMessage> payloads) override;
   Task<> store(std::span<const Pieces> shares, std::span<const PayloadMessage> payloads) override;
-  Task<> store(std::span<const std::byte> values) override;
+  Task<> store_values(std::span<const std::byte> values) override;
   std::optional<bool> finite() const noexcept override { return finite_; }
 
  private:
@@ -383,7 +383,7 @@ Task<> HostCodec::store(std::span<const Pieces> shares, std::span<const PayloadM
   co_await run;
 }
 
-Task<> HostCodec::store(std::span<const std::byte> values) {
+Task<> HostCodec::store_values(std::span<const std::byte> values) {
   auto run = op_.compute(values.size(), [&] {
     for (const Piece& piece : parts_) {
       if (piece.count > 0)

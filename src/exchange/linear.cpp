@@ -45,7 +45,7 @@ Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
   co_await scatter;
 }
 
-Task<> linear_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
+Task<> linear_exchange(Operation& op, const SliceJob& job, PayloadCodec& codec) {
   // Headers stay at home: each rank has its own, and the operation's signature has compared what
   // they say.
   Task<std::span<const std::byte>> encoding = codec.encode_bodies();

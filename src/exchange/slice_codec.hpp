@@ -107,19 +107,12 @@ struct PayloadMessage {
 /// One slice's way between memory and messages. It works on the slice's elements as fp32 `values`
 /// of its own; messages are host memory. Steps follow each other; a step is over when it has been
 /// awaited. Nothing but the parts' results is written.
-class SliceCodec {
+class PayloadCodec {
  public:
-  virtual ~SliceCodec() = default;
+  virtual ~PayloadCodec() = default;
 
   /// Host memory for a message, valid as long as the operation. message_bytes() knows all of them.
   virtual std::span<std::byte> message(std::size_t bytes) = 0;
-
-  // Dense slices: elements travel as they are.
-  /// The elements of all parts, one part after the other.
-  virtual Task<std::span<const std::byte>> gather() = 0;
-  /// Where their sums go; then scatter() brings those to the results.
-  virtual std::span<std::byte> sums() = 0;
-  virtual Task<> scatter() = 0;
 
   // Linear: bodies of payloads, without their headers, one after the other.
   virtual Task<std::span<const std::byte>> encode_bodies() = 0;
@@ -134,22 +127,35 @@ class SliceCodec {
                         std::span<std::span<std::byte>> messages) = 0;
   /// Frees the memory of the values after encode(). Only store_sum() may follow.
   virtual void free_values() = 0;
+  /// The parts' results become such a sum; elements that no payload has are 0.
+  virtual Task<> store_sum(std::span<const PayloadMessage> payloads) = 0;
+  /// The parts' results become these fp32 values, one after the other.
+  virtual Task<> store_values(std::span<const std::byte> values) = 0;
+
+  /// Whether the results are finite, if it has looked at them.
+  virtual std::optional<bool> finite() const noexcept { return std::nullopt; }
+};
+
+/// A codec that also takes elements as they are, and encodes sums again.
+class SliceCodec : public PayloadCodec {
+ public:
+  // Dense slices: elements travel as they are.
+  /// The elements of all parts, one part after the other.
+  virtual Task<std::span<const std::byte>> gather() = 0;
+  /// Where their sums go; then scatter() brings those to the results.
+  virtual std::span<std::byte> sums() = 0;
+  virtual Task<> scatter() = 0;
+
+  // Recompress: the owners of shares add payloads up.
   /// The job's reducer encodes the sum of `payloads` in their order, or the average if that is asked for.
   /// Values of `pieces` may change. Returns the bytes written to `out`.
   virtual Task<std::size_t> encode_sum(std::span<const Piece> pieces,
                                        std::span<const PayloadMessage> payloads,
                                        std::span<std::byte> out) = 0;
-  /// The parts' results become such a sum; elements that no payload has are 0.
-  virtual Task<> store_sum(std::span<const PayloadMessage> payloads) = 0;
   /// The results of each of the `shares` become what the job's reducer has encoded to its payload.
   /// If the job is relayed, that is added to this rank's own elements, or their part of an average.
   virtual Task<> store(std::span<const Pieces> shares,
                        std::span<const PayloadMessage> payloads) = 0;
-  /// The parts' results become these fp32 values, one after the other.
-  virtual Task<> store(std::span<const std::byte> values) = 0;
-
-  /// Whether the results are finite, if it has looked at them.
-  virtual std::optional<bool> finite() const noexcept { return std::nullopt; }
 };
 
 /// For slices in host memory; computes on the engine's pool. `job` outlives it.

@@ -99,18 +99,17 @@ Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec) 
   if (job.is_relayed) return recompress_exchange(op, job, codec);
   if (job.owner != SliceJob::kAll) return exchange_payloads(op, job, codec);
   if (job.dense) return dense_exchange(op, job, codec);
-  switch (job.compressor->traits().aggregation) {
-    case Aggregation::Linear:
-      return linear_exchange(op, job, codec);
-    case Aggregation::Recompress:
-      return swaps_payloads(job, op.size()) ? exchange_payloads(op, job, codec)
-                                            : recompress_exchange(op, job, codec);
-    case Aggregation::SparseMerge:
-      return sparse_merge_exchange(op, job, codec);
-    case Aggregation::Rounds:
-      break;
-  }
-  throw Error(Code::Internal, "unknown aggregation class");
+  const bool recompresses = job.compressor->traits().aggregation == Aggregation::Recompress;
+  if (recompresses && !swaps_payloads(job, op.size())) return recompress_exchange(op, job, codec);
+  return exchange_encoded_once(op, job, codec);
+}
+
+Task<> exchange_encoded_once(Operation& op, const SliceJob& job, PayloadCodec& codec) {
+  const Aggregation aggregation = job.compressor->traits().aggregation;
+  if (job.owner != SliceJob::kAll || aggregation == Aggregation::Recompress)
+    return exchange_payloads(op, job, codec);
+  return aggregation == Aggregation::Linear ? linear_exchange(op, job, codec)
+                                            : sparse_merge_exchange(op, job, codec);
 }
 
 }  // namespace tersum::runtime

@@ -102,6 +102,7 @@ struct SliceJob {
   }
 };
 
+class PayloadCodec;
 class SliceCodec;
 
 /// Work on the results that this rank gets: true unless one of them is infinite or NaN. The same on
@@ -116,11 +117,13 @@ Task<std::optional<bool>> exchange_slice(Operation& op, const SliceJob& job);
 
 /// The same for a slice that travels as messages.
 Task<> exchange_messages(Operation& op, const SliceJob& job, SliceCodec& codec);
+/// The part of that for slices whose payloads are encoded once, as those of sparse methods are.
+Task<> exchange_encoded_once(Operation& op, const SliceJob& job, PayloadCodec& codec);
 
 /// Dense: elements are summed as they are.
 Task<> dense_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
 /// Linear: the bodies of all payloads are summed as vectors, then decoded.
-Task<> linear_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
+Task<> linear_exchange(Operation& op, const SliceJob& job, PayloadCodec& codec);
 /// Recompress: each rank owns a shard of blocks, decodes and adds everybody's payload of it,
 /// encodes the sum again and hands that to all. The owner of a relayed slice has no shard and no
 /// payload, and it alone gets the sums.
@@ -128,10 +131,10 @@ Task<> recompress_exchange(Operation& op, const SliceJob& job, SliceCodec& codec
 /// Sparse-merge: everybody's payloads to everybody, decoded and added in rank order. If those are
 /// more bytes than the elements (merges_payloads()), owners of shards add up what is left of them,
 /// and the sums go to all: never more than a dense exchange sends.
-Task<> sparse_merge_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
+Task<> sparse_merge_exchange(Operation& op, const SliceJob& job, PayloadCodec& codec);
 /// Rounds: the method says what the ranks do.
 Task<> rounds_exchange(Operation& op, const SliceJob& job, SliceCodec& codec);
 /// Everybody's payloads to all ranks that get the result. They decode and add them in rank order.
-Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec);
+Task<> exchange_payloads(Operation& op, const SliceJob& job, PayloadCodec& codec);
 
 }  // namespace tersum::runtime

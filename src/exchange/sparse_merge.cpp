@@ -17,7 +17,7 @@ static std::vector<Transfer> announce_owner(Operation& op, const SliceJob& job) 
   return notices;
 }
 
-Task<> exchange_payloads(Operation& op, const SliceJob& job, SliceCodec& codec) {
+Task<> exchange_payloads(Operation& op, const SliceJob& job, PayloadCodec& codec) {
   const int ranks = op.size(), rank = op.rank();
   const auto parts = whole_parts(job);
   const std::size_t room = room_for(*job.compressor, parts);
@@ -67,7 +67,7 @@ namespace {
 /// What is left of each rank's gradient goes to the owners of shards, who add it up and send the
 /// sums to all; on the host, wherever the slice is. The payload is only decoded by the rank that
 /// made it. The same bits as above: there, too, elements that were not sent count as 0.
-Task<> exchange_sums(Operation& op, const SliceJob& job, SliceCodec& codec) {
+Task<> exchange_sums(Operation& op, const SliceJob& job, PayloadCodec& codec) {
   const auto parts = whole_parts(job);
   std::span<std::byte> payloads = codec.message(room_for(*job.compressor, parts));
   const auto sums = codec.message(job.count() * sizeof(float));
@@ -91,13 +91,13 @@ Task<> exchange_sums(Operation& op, const SliceJob& job, SliceCodec& codec) {
   const std::unique_ptr<SliceCodec> packer = make_host_codec(op, packed);
   Task<> exchange = recompress_exchange(op, packed, *packer);
   co_await exchange;
-  Task<> store = codec.store(sums);
+  Task<> store = codec.store_values(sums);
   co_await store;
 }
 
 }  // namespace
 
-Task<> sparse_merge_exchange(Operation& op, const SliceJob& job, SliceCodec& codec) {
+Task<> sparse_merge_exchange(Operation& op, const SliceJob& job, PayloadCodec& codec) {
   return merges_payloads(job, op.size()) ? exchange_payloads(op, job, codec)
                                          : exchange_sums(op, job, codec);
 }

@@ -159,14 +159,14 @@ void Session::require_usable() const {
   throw Error(Code::InvalidState, rank + " has left the job: its process is ending");
 }
 
-void Session::keep(const std::shared_ptr<runtime::DeviceCollectives>& device) {
+void Session::keep(const std::shared_ptr<runtime::DeviceCalls>& device) {
   const std::lock_guard lock(mutex_);
   std::erase_if(devices_, [](const Device& entry) { return entry.known.expired(); });
   devices_.push_back({device, device});
 }
 
-void Session::let_go(const runtime::DeviceCollectives& device) {
-  std::shared_ptr<runtime::DeviceCollectives> last;  // goes without the lock
+void Session::let_go(const runtime::DeviceCalls& device) {
+  std::shared_ptr<runtime::DeviceCalls> last;  // goes without the lock
   const std::lock_guard lock(mutex_);
   for (Device& entry : devices_)
     if (entry.kept.get() == &device) last = std::exchange(entry.kept, nullptr);
@@ -216,8 +216,9 @@ CommunicatorState::~CommunicatorState() {
     return;
   }
   for (const Way& way : {device_, messages_ == device_ ? nullptr : messages_, compressed_,
-                         compressed_messages_, sums_})
+                         compressed_messages_})
     if (way && way->drain()) session->let_go(*way);
+  if (sums_ && sums_->drain()) session->let_go(*sums_);
   session->engine().submit(runtime::make_command(
       [engine = &session->engine(), id = group->id()] { engine->remove_group(id); }));
 }
@@ -269,17 +270,18 @@ runtime::DeviceCollectives& CommunicatorState::device_messages() {
   return *messages_;
 }
 
-runtime::DeviceCollectives& CommunicatorState::device_for(const runtime::CollectiveCall& call) {
-  if (call.is_compressed_sum()) {
-    const std::lock_guard lock(mutex_);
-    if (!sums_) {
-      Engine::require_may_block("the first compressed sum on device memory");
-      session->lend_device_memory();
-      sums_ = runtime::open_device_sums(*this);
-      session->keep(sums_);
-    }
-    return *sums_;
+runtime::DeviceCalls& CommunicatorState::device_sums() {
+  const std::lock_guard lock(mutex_);
+  if (!sums_) {
+    Engine::require_may_block("the first compressed sum on device memory");
+    session->lend_device_memory();
+    sums_ = runtime::open_device_sums(*this);
+    session->keep(sums_);
   }
+  return *sums_;
+}
+
+runtime::DeviceCollectives& CommunicatorState::device_for(const runtime::CollectiveCall& call) {
   const bool is_message = call.kind == runtime::CallKind::PointToPoint;
   auto& usual = is_message ? device_messages() : device();
   if (!call.coding || usual.compresses()) return usual;

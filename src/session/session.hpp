@@ -67,9 +67,9 @@ class Session {
   bool share_a_host(const runtime::Group& group) const;
 
   /// Keeps `device` until it is let go or all ranks have said good-bye, and tells it of that.
-  void keep(const std::shared_ptr<runtime::DeviceCollectives>& device);
+  void keep(const std::shared_ptr<runtime::DeviceCalls>& device);
   /// From now on only works that are left keep it.
-  void let_go(const runtime::DeviceCollectives& device);
+  void let_go(const runtime::DeviceCalls& device);
 
   /// Peers' GPUs may write into this rank's memory from now on, until all have left.
   void lend_device_memory() noexcept { lends_device_memory_ = true; }
@@ -93,8 +93,8 @@ class Session {
   friend void end_with_process(const std::vector<std::shared_ptr<Session>>& sessions) noexcept;
   enum class State { Usable, Ended, Foreign };
   struct Device {
-    std::weak_ptr<runtime::DeviceCollectives> known;
-    std::shared_ptr<runtime::DeviceCollectives> kept;  // null once it has been let go
+    std::weak_ptr<runtime::DeviceCalls> known;
+    std::shared_ptr<runtime::DeviceCalls> kept;  // null once it has been let go
   };
 
   process::Entry entry_;  // first: it goes when all else has gone
@@ -143,6 +143,8 @@ class CommunicatorState {
   runtime::DeviceCollectives& device_messages();
   /// The way of `call`: one of those, unless that cannot take its compressor.
   runtime::DeviceCollectives& device_for(const runtime::CollectiveCall& call);
+  /// The way for compressed sums, which opens as the first one does.
+  runtime::DeviceCalls& device_sums();
 
   /// Why the communicator has ended, or Ok.
   Status status();
@@ -156,7 +158,7 @@ class CommunicatorState {
   std::mutex mutex_;
   Way device_, messages_;  // may be the same
   Way compressed_, compressed_messages_;  // only where those take no compressor
-  Way sums_;
+  std::shared_ptr<runtime::DeviceCalls> sums_;
 };
 
 namespace runtime {

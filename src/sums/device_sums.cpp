@@ -15,7 +15,7 @@
 namespace tersum::runtime {
 namespace {
 
-class DeviceSums final : public DeviceCollectives {
+class DeviceSums final : public DeviceCalls {
  public:
   DeviceSums(Session& session, std::shared_ptr<Group> group)
       : session_(session),
@@ -28,10 +28,6 @@ class DeviceSums final : public DeviceCollectives {
     device_->connect(hosts, {.host_sums = hosts.is_nested(), .credit_bytes = sizes.credit_bytes});
   }
 
-  bool carries_messages() const noexcept override { return false; }
-  std::shared_ptr<WorkState> send_receive(std::span<const CollectiveCall> /*messages*/) override {
-    throw Error(Code::Internal, "the way of compressed sums carries no messages");
-  }
   std::shared_ptr<WorkState> start(const CollectiveCall& given) override;
   void abort() noexcept override {}  // None of its kernels waits.
   bool drain() noexcept override;
@@ -122,7 +118,7 @@ bool DeviceSums::drain() noexcept {
 
 }  // namespace
 
-std::shared_ptr<DeviceCollectives> open_device_sums(CommunicatorState& communicator) {
+std::shared_ptr<DeviceCalls> open_device_sums(CommunicatorState& communicator) {
   return std::make_shared<DeviceSums>(*communicator.session, communicator.group);
 }
 

@@ -20,7 +20,7 @@
 namespace tersum::sync {
 namespace {
 
-class CompressedGossip final : public Method {
+class CompressedGossip final : public ResumableMethod {
  public:
   explicit CompressedGossip(Scene& scene)
       : scene_(scene),

@@ -13,7 +13,7 @@
 namespace tersum::sync {
 namespace {
 
-class Gossip : public Method {
+class Gossip : public ResumableMethod {
  public:
   explicit Gossip(Scene& scene) : scene_(scene), communicator_(scene.communicator.split(0)) {}
   ~Gossip() override { mail_.end(communicator_); }

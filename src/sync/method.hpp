@@ -46,9 +46,6 @@ class Method {
   /// All ranks have got the average of their parameters, after `step` steps.
   virtual void averaged(std::uint64_t step) = 0;
 
-  /// Between steps. What is under way arrives first.
-  virtual void save(Writer& to) = 0;
-  virtual void load(Reader& from) = 0;
   /// Numbers that are equal on all ranks unless a sync round lies between their states. Only for
   /// methods that can load.
   virtual std::vector<std::uint64_t> schedule() const { return {}; }
@@ -56,6 +53,14 @@ class Method {
   /// residuals, and takes what all share from rank `leader`. Collective. begin() follows.
   virtual void start_over(int /*leader*/) {}
   virtual std::uint64_t sent_bytes() const = 0;
+};
+
+/// A method whose ranks meet at fixed steps, so that their states between steps belong together.
+class ResumableMethod : public Method {
+ public:
+  /// Between steps. What is under way arrives first.
+  virtual void save(Writer& to) = 0;
+  virtual void load(Reader& from) = 0;
 };
 
 /// Meetings of all ranks: averages, outer optimizers, elastic averages.

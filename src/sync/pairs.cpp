@@ -72,11 +72,6 @@ class Pairs final : public Method {
   }
   void averaged(std::uint64_t step) override { begin(step); }
 
-  void save(Writer&) override {
-    throw Error(Code::Unsupported,
-                "save: pairs meet at any time; call average(), save the model, and begin anew");
-  }
-  void load(Reader&) override { throw Error(Code::Unsupported, "load: pairs save nothing"); }
   std::uint64_t sent_bytes() const override { return communicator_.sent_bytes(); }
 
  private:

@@ -56,13 +56,6 @@ class Served final : public Method {
   }
   void averaged(std::uint64_t step) override { begin(step); }
 
-  void save(Writer&) override {
-    throw Error(Code::Unsupported,
-                "save: ranks meet their servers at any time; call average(), save the model, and "
-                "begin anew");
-  }
-  void load(Reader&) override { throw Error(Code::Unsupported, "load: servers save nothing"); }
-
   /// A rank's server has an equal part of the model. So it sends to others as much as the rank gets from
   /// theirs, and what a rank and its own server tell each other goes nowhere.
   std::uint64_t sent_bytes() const override {

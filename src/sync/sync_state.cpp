@@ -79,6 +79,14 @@ std::unique_ptr<sync::Method> choose_method(sync::Scene& scene) {
                                                    : sync::make_gossip(scene);
 }
 
+/// Throws Error Unsupported for pairs and servers.
+sync::ResumableMethod& resumable(sync::Method& method, const std::string& call) {
+  if (auto* const found = dynamic_cast<sync::ResumableMethod*>(&method)) return *found;
+  throw Error(Code::Unsupported, call +
+                                     ": the ranks of this method meet at any time; call average(), "
+                                     "save the model, and begin anew");
+}
+
 }  // namespace
 
 void sync::Scene::warn_of_momentum(const GradientExchange& exchange, std::size_t gradients,
@@ -216,7 +224,7 @@ std::vector<std::byte> SyncState::save() {
        {std::uint64_t(scene_.rank()), std::uint64_t(scene_.ranks()), step_})
     to.put_number(number);
   if (gradients_) to.put_all(gradients_->save());
-  if (method_has_begun()) method_->save(to);
+  if (method_has_begun()) resumable(*method_, "save").save(to);
   return to.take();
 }
 
@@ -240,7 +248,7 @@ void SyncState::load(std::span<const std::byte> bytes) {
   if (gradients_) gradients_->load(from.get());
   if (method_has_begun()) {
     method_->begin(step_);
-    method_->load(from);
+    resumable(*method_, "load").load(from);
   }
   if (scene_.ranks() > 1) agree_on_step();
 }

@@ -61,7 +61,7 @@ struct Fragment {
   }
 };
 
-class Together final : public Method {
+class Together final : public ResumableMethod {
  public:
   explicit Together(Scene& scene) : scene_(scene) {
     const FlatModel& model = scene.model;

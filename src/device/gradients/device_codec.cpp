@@ -37,7 +37,7 @@ class DeviceCodec final : public SliceCodec {
                                std::span<std::byte> out) override;
   Task<> store_sum(std::span<const PayloadMessage> payloads) override;
   Task<> store(std::span<const Pieces> shares, std::span<const PayloadMessage> payloads) override;
-  Task<> store(std::span<const std::byte> values) override;
+  Task<> store_values(std::span<const std::byte> values) override;
 
  private:
   std::size_t element() const noexcept { return slice_.element(); }
@@ -359,7 +359,7 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
   co_await deliver();
 }
 
-Task<> DeviceCodec::store(std::span<const std::byte> values) {
+Task<> DeviceCodec::store_values(std::span<const std::byte> values) {
   {
     const DeviceSlice::Step step(slice_);
     copy(slice_.values(), values.data(), values.size());
@@ -428,8 +428,6 @@ SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int 
 
 std::unique_ptr<SliceCodec> make_device_codec(ExchangeDevice& device, Operation& op,
                                               const SliceJob& job) {
-  if (const auto* const twin = device.sparse_twin(job))
-    return make_sparse_codec(*twin, device, op, job);
   return std::make_unique<DeviceCodec>(device, op, job);
 }
 

@@ -57,7 +57,7 @@ Entries mean_over_senders(const std::vector<Entries>& terms) {
   return means;
 }
 
-class SparseCodec final : public SliceCodec {
+class SparseCodec final : public PayloadCodec {
  public:
   SparseCodec(const SparseTwin& twin, ExchangeDevice& device, Operation& op, const SliceJob& job);
   ~SparseCodec() override {
@@ -70,25 +70,12 @@ class SparseCodec final : public SliceCodec {
   Task<> encode(std::span<const Pieces> shares, std::span<std::span<std::byte>> messages) override;
   void free_values() override {}  // No run() leaves any.
   Task<> store_sum(std::span<const PayloadMessage> payloads) override;
-  Task<> store(std::span<const std::byte> values) override;
-
-  // Sparse payloads are not dense, and no sum of them is encoded again.
-  Task<std::span<const std::byte>> gather() override { refuse(); }
-  std::span<std::byte> sums() override { refuse(); }
-  Task<> scatter() override { refuse(); }
-  Task<std::size_t> encode_sum(std::span<const Piece>, std::span<const PayloadMessage>,
-                               std::span<std::byte>) override {
-    refuse();
-  }
-  Task<> store(std::span<const Pieces>, std::span<const PayloadMessage>) override { refuse(); }
+  Task<> store_values(std::span<const std::byte> values) override;
 
  private:
   /// The work on part `index`, which is given its stream, its context and its room.
   using Lane = std::function<Rounds(std::size_t index, DeviceContribution part)>;
 
-  [[noreturn]] void refuse() const {
-    throw Error(Code::Internal, job_.compressor->spec() + " has no such step on a GPU");
-  }
   /// Runs the lanes of all parts side by side, so that they share their waits for the stream.
   Task<> run(Lane lane);
   /// Writes the parts' payloads one after the other, and leaves them in payloads_.
@@ -281,7 +268,7 @@ Task<> SparseCodec::decode_bodies(std::span<const std::byte> bodies) {
   });
 }
 
-Task<> SparseCodec::store(std::span<const std::byte> values) {
+Task<> SparseCodec::store_values(std::span<const std::byte> values) {
   return run([this, values](std::size_t index, DeviceContribution part) {
     const Piece& piece = parts_[index];
     Entries sums;
@@ -304,9 +291,12 @@ RoomSize sparse_codec_room(const SparseTwin& twin, const SliceJob& job, int rank
   return all;
 }
 
-std::unique_ptr<SliceCodec> make_sparse_codec(const SparseTwin& twin, ExchangeDevice& device,
-                                              Operation& op, const SliceJob& job) {
-  return std::make_unique<SparseCodec>(twin, device, op, job);
+Task<> exchange_sparse(const SparseTwin& twin, ExchangeDevice& device, Operation& op,
+                       const SliceJob& job) {
+  SparseCodec codec(twin, device, op, job);
+  op.set_stage(Stage::Granted, "compressing");
+  Task<> exchange = exchange_encoded_once(op, job, codec);
+  co_await exchange;
 }
 
 }  // namespace tersum::runtime

@@ -2,8 +2,6 @@
 // engine's pool makes and reads the payloads.
 #pragma once
 
-#include <memory>
-
 #include "cuda/twins/sparse/twins.hpp"
 #include "src/device/gradients/exchange_device.hpp"
 
@@ -13,8 +11,8 @@ namespace tersum::runtime {
 gpu::twins::RoomSize sparse_codec_room(const gpu::twins::SparseTwin& twin, const SliceJob& job,
                                        int ranks);
 
-std::unique_ptr<SliceCodec> make_sparse_codec(const gpu::twins::SparseTwin& twin,
-                                              ExchangeDevice& device, Operation& op,
-                                              const SliceJob& job);
+/// Exchanges such a slice as messages.
+Task<> exchange_sparse(const gpu::twins::SparseTwin& twin, ExchangeDevice& device, Operation& op,
+                       const SliceJob& job);
 
 }  // namespace tersum::runtime
