@@ -96,7 +96,7 @@ SHARDS = 3
 # Filters of GoogleTest. The first has the tests that compare kernels with the CPU. Those of the
 # second read or take the free memory of the whole card.
 BITS = "*DeviceSpec*:*DeviceSparse*:DeviceCommonState*:*DeviceLean*:*CompressorBytes*:*/DeviceSums*"
-ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*:DeviceResiduals.*"
+ALONE = "*LeaveNoMemoryTaken*:*MemoryDoesNotGrow*:DeviceResiduals.*:*FullGpu*"
 
 
 def build(run: Run, folder: Path) -> bool:

@@ -96,8 +96,9 @@ struct ExchangePlan {
   /// HostLayout::cut() does, too. In checkpoints/placement.cpp.
   void place_residuals(runtime::SliceJob& job) const;
 
-  /// Bytes of a GPU that the compressors keep from step to step.
-  std::size_t residual_bytes_on_device() const;
+  /// Bytes of a GPU that the compressors keep from step to step. Of the residuals of sums, only one
+  /// of so many `shares` counts.
+  std::size_t residual_bytes_on_device(int shares = 1) const;
 
   /// True for a checkpoint of this plan, or of the same with its gradients in the other kind of memory.
   bool is_state_hash(std::uint64_t saved) const {

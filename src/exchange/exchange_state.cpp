@@ -5,7 +5,6 @@
 #include <iterator>
 #include <ranges>
 
-#include "src/exchange/sizes/residual_memory.hpp"
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum {
@@ -111,42 +110,14 @@ ExchangeState::ExchangeState(std::shared_ptr<CommunicatorState> communicator,
       rounds_(std::make_shared<ExchangeRounds>(communicator_, plan_, memory_, id)),
       works_(plan_->gradients.size()) {}
 
-std::shared_ptr<ExchangeState> ExchangeState::open(const Communicator& communicator,
-                                                   std::vector<Gradient> gradients,
-                                                   const ExchangeOptions& options,
-                                                   bool ranks_keep_state) {
-  const CommunicatorState& members = *communicator.state();
-  const auto plan = std::make_shared<ExchangePlan>(members, gradients, options);
-  const auto may_move = [](const PlannedGradient& gradient) {
-    return gradient.is_compressed_on_device() && may_move_to_host(*gradient.method);
-  };
-  try {
-    return open_plan(communicator, plan, ranks_keep_state);
-  } catch (const Error& error) {  // All ranks get this one, whichever of them lacks memory.
-    if (error.code() != Code::OutOfMemory || std::ranges::none_of(plan->gradients, may_move)) throw;
-  }
-  const auto other = std::make_shared<ExchangePlan>(members, std::move(gradients), options);
-  for (PlannedGradient& gradient : other->gradients)
-    gradient.on_host = gradient.on_host || may_move(gradient);
-  auto state = open_plan(communicator, other, ranks_keep_state);
-  if (communicator.rank() != 0) return state;
-  const std::size_t bytes = plan->residual_bytes_on_device() - other->residual_bytes_on_device();
-  members.session->engine().logger().warn(
-      "a GPU has no room for " + std::ranges::find_if(plan->gradients, may_move)->method->spec() +
-      (bytes > 0 ? " with its " + std::to_string(bytes) + " bytes of residuals" : "") +
-      ", so gradients are copied to host memory and compressed there, which is slower; "
-      "preset:lean keeps no residuals");
-  return state;
-}
-
 std::shared_ptr<ExchangeState> ExchangeState::open_plan(const Communicator& communicator,
                                                         const std::shared_ptr<ExchangePlan>& plan,
-                                                        bool ranks_keep_state) {
+                                                        bool ranks_keep_state,
+                                                        std::exception_ptr lack) {
   const auto& members = communicator.state();
   std::shared_ptr<ExchangeMemory> memory;
-  std::exception_ptr lack;
   try {
-    memory = std::make_shared<ExchangeMemory>(*members, plan);
+    if (!lack) memory = std::make_shared<ExchangeMemory>(*members, plan);
   } catch (const Error& error) {
     if (error.code() != Code::OutOfMemory) throw;
     lack = std::current_exception();

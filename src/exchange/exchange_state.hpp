@@ -25,9 +25,9 @@ struct Header;
 class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
  public:
   /// Collective: compares the plans of all ranks and opens the exchange; blocks. If
-  /// `ranks_keep_state`, the GPUs of a host share no residuals.
+  /// `ranks_keep_state`, the GPUs of a host share no residuals. It is in states/fallback.cpp.
   static std::shared_ptr<ExchangeState> open(const Communicator& communicator,
-                                             std::vector<Gradient> gradients,
+                                             const std::vector<Gradient>& gradients,
                                              const ExchangeOptions& options,
                                              bool ranks_keep_state = false);
   ~ExchangeState() { close(); }
@@ -98,9 +98,10 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   runtime::Velocities& velocities();
 
  private:
+  /// `lack`: the Error OutOfMemory that this rank knows of beforehand, or null.
   static std::shared_ptr<ExchangeState> open_plan(const Communicator& communicator,
                                                   const std::shared_ptr<ExchangePlan>& plan,
-                                                  bool ranks_keep_state);
+                                                  bool ranks_keep_state, std::exception_ptr lack);
   class GradientWork;
   class BucketWork;
   using Works = std::vector<std::shared_ptr<WorkState>>;

@@ -60,7 +60,7 @@ CurrentExchange::CurrentExchange(Communicator communicator, std::vector<Gradient
                                  const ExchangeOptions& options)
     : may_change_(may_plan(communicator, gradients, options)), plans_(may_change_) {
   if (!may_change_) {
-    exchange_ = ExchangeState::open(communicator, std::move(gradients), options);
+    exchange_ = ExchangeState::open(communicator, gradients, options);
     has_state_ = exchange_->has_state();
     return;
   }
@@ -170,8 +170,7 @@ void CurrentExchange::replace(const std::string& compressor) {
   std::vector<Gradient> gradients = planning_->gradients;
   for (std::size_t g = 0; g < gradients.size() && compressor != planning_->compressor; ++g)
     if (compressor == "none" || planning_->has_compressor[g]) gradients[g].compressor = compressor;
-  auto next =
-      ExchangeState::open(planning_->communicator, std::move(gradients), planning_->options);
+  auto next = ExchangeState::open(planning_->communicator, gradients, planning_->options);
   const std::span<const std::byte> view(saved);
   next->load({&view, 1}, ExchangeState::Source::Own);
   next->velocities().load(before->velocities().save());

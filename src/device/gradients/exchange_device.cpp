@@ -17,11 +17,12 @@
 #include "src/device/gradients/device_slice.hpp"
 #include "src/device/gradients/device_state.hpp"
 #include "src/device/gradients/peer_exchange.hpp"
+#include "src/device/gradients/sparse_codec.hpp"
 #include "src/device/streams/card.hpp"
 #include "src/device/streams/stream_mark.hpp"
 #include "src/engine/stream_wait.hpp"
+#include "src/exchange/checkpoints/stored_shares.hpp"
 #include "src/exchange/rounds.hpp"
-#include "src/exchange/sizes/residual_memory.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::runtime {
@@ -201,9 +202,9 @@ std::size_t ExchangeDevice::share_unit(const std::shared_ptr<const Compressor>& 
   if (!stands_in_for_peers_ && !peers_) return 0;
   if (const auto found = share_units_.find(compressor.get()); found != share_units_.end())
     return found->second;
-  // A spec that may move to the CPU keeps the CPU's shares, which its stored checkpoints have too.
+  const bool is_of_cpu = is_stored_with_shares_of_cpu(*compressor);
   return share_units_[compressor.get()] =
-             may_move_to_host(*compressor) ? 0 : gpu::share_unit(gpu::CompressedMethod(compressor));
+             is_of_cpu ? 0 : gpu::share_unit(gpu::CompressedMethod(compressor));
 }
 
 void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jobs,
@@ -409,8 +410,11 @@ Task<> ExchangeDevice::exchange(Operation& op, const SliceJob& job) {
 }
 
 Task<> ExchangeDevice::exchange_through_host(Operation& op, const SliceJob& job) {
-  const auto codec = job.has_rounds() ? nullptr : make_device_codec(*this, op, job);
-  Task<> exchange = codec ? exchange_messages(op, job, *codec) : exchange_in_rounds(op, job);
+  const auto* const sparse = sparse_twin(job);
+  const auto codec = job.has_rounds() || sparse ? nullptr : make_device_codec(*this, op, job);
+  Task<> exchange = codec    ? exchange_messages(op, job, *codec)
+                    : sparse ? exchange_sparse(*sparse, *this, op, job)
+                             : exchange_in_rounds(op, job);
   co_await exchange;
 }
 

@@ -8,7 +8,7 @@
 #include "compressors/wire/hash.hpp"
 #include "src/base/stored_formats.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
-#include "src/exchange/sizes/residual_memory.hpp"
+#include "src/exchange/checkpoints/stored_shares.hpp"
 
 namespace tersum::checkpoint {
 namespace {
@@ -129,7 +129,7 @@ Bytes from_format_3(const Header& header, View rest, const ExchangePlan& plan) {
 /// The CPU compressed the others then, rank by rank. Format 4 is older than `lean`, so with '+ef'
 /// that stands for a preset which meant `qint`.
 bool was_compressed_by_gpus(const Compressor& method) {
-  return !may_move_to_host(method) ||
+  return !is_stored_with_shares_of_cpu(method) ||
          (method.traits().name == "lean" && method.spec().ends_with("+ef"));
 }
 

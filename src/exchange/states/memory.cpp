@@ -6,13 +6,14 @@
 
 namespace tersum {
 
-std::size_t ExchangePlan::residual_bytes_on_device() const {
+std::size_t ExchangePlan::residual_bytes_on_device(int shares) const {
   std::size_t bytes = 0;
   for (const PlannedGradient& gradient : gradients) {
     if (!gradient.is_compressed_on_device() || !gradient.has_state) continue;
     bytes += runtime::device_form_bytes(*gradient.method, gradient.count);
     if (gradient.method->traits().aggregation == Aggregation::Recompress && !gradient.owner)
-      bytes += runtime::device_form_bytes(*gradient.reducer, gradient.count);
+      bytes += runtime::device_form_bytes(*gradient.reducer, gradient.count) /
+               static_cast<std::size_t>(shares);
   }
   return bytes;
 }
@@ -30,21 +31,6 @@ static void release_zeros(CompressorState* state) {
   if (auto* const small = dynamic_cast<compressors::SmallResidual*>(state)) small->release_zeros();
 }
 
-static std::unique_ptr<CompressorState> state_on_device(runtime::DeviceGradients& device,
-                                                        const ExchangePlan& plan,
-                                                        const Compressor& compressor,
-                                                        const PlannedGradient& gradient) try {
-  return device.make_state(compressor, gradient.shape);
-} catch (const Error& error) {
-  if (error.code() != Code::OutOfMemory || !gradient.has_state) throw;
-  gradient.refuse(": the GPU has no room for the residuals of " + compressor.spec() +
-                      ". Those of all gradients take " +
-                      std::to_string(plan.residual_bytes_on_device()) +
-                      " bytes. Use preset:lean, which keeps none (" +
-                      error.status().message() + ")",
-                  Code::OutOfMemory);
-}
-
 ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
                                std::shared_ptr<const ExchangePlan> plan)
     : plan_(std::move(plan)), rank_(static_cast<std::uint32_t>(communicator.group->world())) {
@@ -57,7 +43,7 @@ ExchangeMemory::ExchangeMemory(const CommunicatorState& communicator,
     Place& place = places_.emplace_back();
     const auto make_state = [&](const Compressor& compressor) {
       auto state = gradient.is_compressed_on_device()
-                       ? state_on_device(*device_, *plan_, compressor, gradient)
+                       ? device_->make_state(compressor, gradient.shape)
                        : state_on_host(compressor, gradient);
       return state ? states_.emplace_back(std::move(state)).get() : nullptr;
     };

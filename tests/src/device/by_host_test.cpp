@@ -16,6 +16,7 @@
 #include "src/device_gradients_support.hpp"
 #include "src/device_job.hpp"
 #include "src/hosts_support.hpp"
+#include "src/session/host.hpp"
 #include "src/session/session.hpp"
 
 namespace tersum::test {
@@ -265,11 +266,12 @@ TEST_F(DeviceByHost, ResidualsOfAnEarlierReleaseLoadWhole) {
   run("abab", "stored");
 }
 
-TEST_F(DeviceByHost, ResidualsWithoutRoomNameThePresetThatKeepsNone) {
+TEST_F(DeviceByHost, ResidualsWithoutRoomOnGpuOrHostNameThePresetThatKeepsNone) {
   World world = make_world(1);
-  const Model model = on_device({gradient("huge", free_on_device() / 3, DType::BFloat16)});
+  const std::size_t count = std::max<std::size_t>(free_on_device(), free_memory()) / 3;
+  const Model model = on_device({gradient("huge", count, DType::BFloat16)});
   ExchangeOptions options;
-  options.compressor = "qint:bits=4+ef";
+  options.compressor = "preset:small";
   const Status status = thrown_by([&] { GradientExchange(world[0], model, options); });
   EXPECT_EQ(status.code(), Code::OutOfMemory);
   EXPECT_NE(status.message().find("preset:lean"), std::string::npos) << status.message();

@@ -251,31 +251,50 @@ TEST_F(DeviceResiduals, OfSumsReachTheResultThoughTheGpuCutsOtherSlices) {
   });
 }
 
-TEST_F(DeviceResiduals, ThatDoNotFitGiveAnErrorWithTheirBytes) {
-  const gpu::DeviceBuffer ballast = fill_gpu(std::size_t{24} << 20);
-  const gpu::DeviceGuard guard(1 % gpus());
-  World world = make_world(1);
-  const Status status = thrown_by([&] {
-    const GradientExchange exchange(world[0], on_device(large_), compressing("qint+ef"));
-  });
-  EXPECT_EQ(status.code(), Code::OutOfMemory);
-  EXPECT_NE(status.message().find("67109376 bytes"), std::string::npos) << status.message();
-}
+class FullGpu : public DeviceResiduals, public testing::WithParamInterface<std::string> {};
 
-TEST_F(DeviceResiduals, OfLeanStayInHostMemoryOnAllRanksIfOneGpuHasNoRoom) {
-  ExchangeOptions options = compressing("lean+ef");
+TEST_P(FullGpu, LeavesResidualsInHostMemoryOnAllRanks) {
+  ExchangeOptions options = compressing(GetParam());
   options.slice_bytes = std::size_t{1} << 20;
   options.in_place = true;
+  Model model = large_;
+  model[0].shape = {2048, 2048};
   Config config = quiet();
   config.log = "warn";
   World world = two_ranks(false, config);
-  const auto expected = train(world, large_, options, 2);
-  const gpu::DeviceBuffer ballast = fill_gpu(std::size_t{60} << 20);
+  const auto expected = train(world, model, options, 2);
+  const gpu::DeviceBuffer ballast = fill_gpu(std::size_t{40} << 20);
   testing::internal::CaptureStderr();
-  EXPECT_TRUE(train_on_devices(world, on_device(large_), options, 2) == expected);
+  EXPECT_TRUE(train_on_devices(world, on_device(model), options, 2) == expected);
   const std::string log = testing::internal::GetCapturedStderr();
-  EXPECT_EQ(std::ranges::count(log, '\n'), 1) << log;
-  EXPECT_NE(log.find("67109376 bytes"), std::string::npos) << log;
+  EXPECT_NE(log.find("a GPU has no room for"), std::string::npos) << log;
+  EXPECT_NE(log.find("bytes of residuals"), std::string::npos) << log;
+}
+
+INSTANTIATE_TEST_SUITE_P(Specs, FullGpu,
+                         testing::Values("lean+ef", "qint+ef", "topk+ef", "powersgd+ef"),
+                         [](const auto& one) { return one.param.substr(0, one.param.find('+')); });
+
+/// The gradients take 16 MiB of the 18 that are left, and a slice needs more than the rest.
+TEST_F(DeviceResiduals, NeedNotBeThereForTheCpuToTakeOver) {
+  Config config = quiet();
+  config.log = "warn";
+  for (const char* spec : {"lean", "topk", "none"})
+    for (const std::optional<int> owner : {std::optional<int>(), std::optional(1)}) {
+      if (!owner && spec == std::string("none")) continue;  // It takes no buffers.
+      ExchangeOptions options = compressing(spec);
+      options.slice_bytes = std::size_t{16} << 20;
+      options.in_place = true;
+      Model model = large_;
+      model[0].owner = owner;
+      World world = two_ranks(false, config);
+      const auto expected = train(world, model, options, 1);
+      const gpu::DeviceBuffer ballast = fill_gpu(std::size_t{18} << 20);
+      testing::internal::CaptureStderr();
+      EXPECT_TRUE(train_on_devices(world, on_device(model), options, 1) == expected) << spec;
+      const std::string log = testing::internal::GetCapturedStderr();
+      EXPECT_NE(log.find("leave more of the GPU free"), std::string::npos) << spec << log;
+    }
 }
 
 }  // namespace

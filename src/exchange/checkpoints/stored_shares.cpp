@@ -1,4 +1,4 @@
-#include "src/exchange/sizes/residual_memory.hpp"
+#include "src/exchange/checkpoints/stored_shares.hpp"
 
 #include <algorithm>
 #include <string_view>
@@ -7,7 +7,7 @@
 
 namespace tersum {
 
-bool may_move_to_host(const Compressor& method) {
+bool is_stored_with_shares_of_cpu(const Compressor& method) {
   static constexpr std::string_view kMethods[] = {
       "acpsgd", "adacomp",     "cltk", "dgc",   "dryden",   "gaussiank", "gtopk",
       "oktopk", "randomblock", "sbc",  "sidco", "sketchml", "threshold", "wangni"};
