@@ -10,6 +10,7 @@ import contextlib
 import functools
 import importlib
 import sys
+import traceback
 import weakref
 from collections.abc import Callable
 from types import CodeType, ModuleType
@@ -350,6 +351,21 @@ def _after_closure(_: Function, listeners: Listeners) -> Function:
     return hook
 
 
+def _after_own_load(original: Function, listeners: Listeners) -> Function:
+    """Wraps __setstate__(), to see a load_state_dict() that skips PyTorch's, as bitsandbytes'."""
+
+    def both(optimizer: Any, state: dict[str, Any]) -> None:
+        """Calls the listeners as LOADED_OPTIMIZER does, unless that sees the load too."""
+        is_load = "state" in vars(optimizer) and "param_groups" in state
+        original(optimizer, state)
+        callers = (f.f_globals.get("__name__") for f, _ in traceback.walk_stack(sys._getframe()))
+        if is_load and _OPTIMIZER not in callers:
+            groups = [dict(one) for one in state["param_groups"]]  # Listeners change those.
+            _tell(listeners, None, optimizer, {**state, "param_groups": groups})
+
+    return both
+
+
 _OPTIMIZER, _C10D = "torch.optim.optimizer", "torch.distributed.distributed_c10d"
 _DDP, _FSDP = "torch.nn.parallel.distributed", "torch.distributed.fsdp"
 _ENGINE, _OFFLOAD = "deepspeed.runtime.engine", "deepspeed.runtime.zero.parameter_offload"
@@ -363,6 +379,7 @@ LOSS_SCALE = Patch("torch.amp", "GradScaler.scale", _before)
 SHARDED_LOSS_SCALE = Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.scale", _before)
 NEW_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__init__", _after)
 LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.load_state_dict", _after)
+SELF_LOADED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.__setstate__", _after_own_load)
 SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 EXIT_STATUS = Patch("sys", "exit", _before)
 DEFAULT_GROUP_CHANGE = Patch(_C10D, "_update_default_pg", _before)  # It gets None at the end.

@@ -137,6 +137,29 @@ def is_bitwise_identical(rank, spec, momentum, max_norm, savers):
     assert torch.equal(resumed.train(range(STEPS, 9), max_norm=max_norm), expected)
 
 
+class SelfLoading(torch.optim.SGD):
+    """It loads as the optimizers of bitsandbytes do, without PyTorch's function and hooks."""
+
+    def load_state_dict(self, state_dict):
+        (group,) = copy.deepcopy(state_dict)["param_groups"]
+        group["params"] = self.param_groups[0]["params"]
+        self.__setstate__({"state": self.state, "param_groups": [group]})
+
+
+def loads_by_itself(rank):
+    torch.optim.SGD = SelfLoading
+    straight = Run()
+    straight.train(range(3))
+    saved = straight.save()
+    expected = straight.train(range(3, STEPS))
+    for order in ("before", "after"):
+        assert torch.equal(Run(saved, order).train(range(3, STEPS)), expected), order
+
+
+def test_an_optimizer_with_a_load_of_its_own_gets_the_residuals_too():
+    run_ranks(loads_by_itself, backend="gloo", hosts="ab")
+
+
 def all_are_bitwise_identical(rank):
     is_bitwise_identical(rank, PLAIN, 0.0, None, "all")
     is_bitwise_identical(rank, PLAIN, 0.0, 5.0, "all")

@@ -41,6 +41,7 @@ class Residuals:
         undo.callback(self._close)
         undo.callback(_optimizers.follow())
         undo.callback(_patches.LOADED_OPTIMIZER.add(_own(entry.on_load)))
+        undo.callback(_patches.SELF_LOADED_OPTIMIZER.add(_own(entry.on_load)))
         undo.callback(_patches.SAVED_OPTIMIZER.add(_own(carrier.on_save)))
         if self.is_replicated:
             undo.callback(_patches.EXIT_STATUS.add(_own(replicas.note_exit)))

@@ -354,6 +354,7 @@ class Reducer:
         assert self._rollback is not None
         self._listen(_patches.NEW_OPTIMIZER, self._note_optimizer)
         self._listen(_patches.LOADED_OPTIMIZER, self._note_optimizer)
+        self._listen(_patches.SELF_LOADED_OPTIMIZER, self._note_optimizer)
         self._listen(_patches.AFTER_STEP, self._rollback.note_step)
         source: Any = self._source
         self._cleared = cleared.watch(model, source, self._backends, optimizers)

@@ -123,6 +123,7 @@ def watch() -> None:
     launched = policy.launched
     listen(_patches.NEW_OPTIMIZER, _on_optimizer)
     listen(_patches.LOADED_OPTIMIZER, residuals.on_load)
+    listen(_patches.SELF_LOADED_OPTIMIZER, residuals.on_load)
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
     on = Listeners(_before_forward, _note_pass, _start, functools.partial(driver.tell, launched))
