@@ -298,6 +298,43 @@ def test_hsdp_writes_the_average_as_shards_and_whole(tmp_path, capfd):
     assert "the saved weights" not in capfd.readouterr().err
 
 
+def with_best_shards(rank):
+    """The model of with_hsdp(), whose root stays gathered after an evaluation."""
+    model = nn.Sequential(nn.Linear(2, 3, bias=False))
+    nn.init.zeros_(model[0].weight)
+    fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("copies", "shards")))
+    optimizer, rows = torch.optim.SGD(model.parameters(), lr=2), torch.tensor([1.0, 2, 3])
+    options, right = StateDictOptions(full_state_dict=True, cpu_offload=True), rows.expand(2, 3).T
+    for step in range(1, 7):
+        optimizer.zero_grad()
+        (model(-torch.eye(2)[rank // 2]) @ rows).backward()
+        optimizer.step()
+        if step == 1:
+            shards = copy.deepcopy(model.state_dict())
+        elif step == 2:
+            whole = get_model_state_dict(model, options=options)
+        elif step == 3:
+            refilled = {key: one.clone() for key, one in model.state_dict().items()}
+        elif step == 4:
+            refilled["0.weight"].copy_(model.state_dict()["0.weight"])
+        else:
+            model.state_dict()
+        with torch.no_grad():
+            model(torch.ones(2))
+    assert len(attachment_of(model).handle.written._kept) == 2 + (rank == 0)
+    for step, state in (1, shards), (4, refilled):
+        shard = through_a_file(state)["0.weight"].to_local()
+        assert torch.equal(shard, step * right.chunk(2)[rank % 2]), step
+    if rank == 0:
+        assert torch.equal(through_a_file(whole)["0.weight"], 2 * right)
+    dist.barrier()
+
+
+def test_kept_copies_of_sharded_weights_are_written_as_the_average_of_their_step(capfd):
+    run(with_best_shards, ranks=4)
+    assert "the saved weights" not in capfd.readouterr().err
+
+
 def resumed(rank, each_saves_its_optimizer):
     job = Run(rank)
     job.train(2)

@@ -99,19 +99,31 @@ class WrittenAverage:
 
     def _keep(self) -> None:
         """Lets all ranks keep their weights in host memory, while the program keeps copies."""
+        if self._copies.has_shown_shards and (model := self._model()) is not None:
+            found = self._finder(model, [_PRESENT]).copies_in_memory()
+            self._copies.fresh.update({id(one): one for one in found})
         copies = self._copies.take()
-        ended = [one for one in self._kept if all(copy() is None for copy in one.copies)]
+        gone = {id(None), *(id(copy()) for copy in copies)}  # It may have refilled older copies.
+        ended = [one for one in self._kept if all(id(copy()) in gone for copy in one.copies)]
         if not (copies or ended):
             return
         with self._turn():
             for one in ended:
                 self._kept = [other for other in self._kept if other is not one]
-                self._replicas[False].drop(one.number)
+                for replicas in self._replicas.values():
+                    replicas.drop(one.number)
             if copies:
                 self._numbers = self._numbers % (RANGE - 1) + 1
                 with contextlib.suppress(*_FAILURES):
                     self._kept.insert(0, _Kept(self._numbers, self.weights.keep(), copies))
-                    self._replicas[False].keep(self._numbers)
+                    for replicas in self._replicas.values():
+                        replicas.keep(self._numbers)
+
+    def _finder(self, model: Any, order: list[_Kept]) -> contents.Finder:
+        """Returns what recognizes the weights of these steps."""
+        present = {one: local(one).detach() for one in self.weights.parameters}
+        sources = [one.weights.values if one.weights else present for one in order]
+        return contents.Finder(model, self.weights, sources)
 
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
@@ -129,7 +141,7 @@ class WrittenAverage:
         """On rank 0, fetches and keeps the averages for any later write."""
         with contextlib.suppress(Missing), torch.no_grad(), self._turn():
             for kept in [*self._kept, *[_PRESENT] * (not self.weights.are_equal)]:
-                for is_whole in self._replicas if kept is _PRESENT else [False]:
+                for is_whole in self._replicas:
                     self._average(kept, is_whole, [], is_collective=False)
         self._has_ended = True
 
@@ -167,9 +179,7 @@ class WrittenAverage:
         weights = self.weights
         is_swapped = bool(self._kept) and not weights.are_as_trained()  # maybe to those it kept
         order = [*self._kept, _PRESENT] if is_swapped else [_PRESENT, *self._kept]
-        present = {one: local(one).detach() for one in weights.parameters}
-        sources = [one.weights.values if one.weights else present for one in order]
-        finder = contents.Finder(model, weights.parameters, sources)
+        finder = self._finder(model, order)
         if isinstance(written, torch.TypedStorage):
             earlier = (copy() for one in self._kept for copy in one.copies)
             copies = [*self._copies.fresh.values(), *(one for one in earlier if one is not None)]

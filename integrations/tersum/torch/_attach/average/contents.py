@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import copy
+import gc
 import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,7 +17,7 @@ from ...._names import without_wrappers
 from ... import _replicas
 from ..._replicas import is_spread, local
 from .copies import Watched
-from .weights import shard_of
+from .weights import Weights, shard_of
 
 _DEEPEST = 8  # levels of nesting
 _SAMPLE = 16  # elements that are compared before a whole tensor is
@@ -83,16 +84,22 @@ def _has_values(tensor: Tensor, parameter: Any, values: Tensor | None) -> bool:
     return _replicas.are_equal(*samples) and torch.equal(tensor, values.to(tensor))
 
 
+def _may_be_copy(value: Any) -> bool:
+    """Returns whether this is a plain tensor or a DTensor. FSDP's gathered weights are neither."""
+    return type(value) is Tensor or (issubclass(type(value), Tensor) and is_spread(value))
+
+
 class Finder:
     """Recognizes the trained parameters of a model."""
 
-    def __init__(self, model: Module, parameters: list[Tensor], sources: Sequence[Values]) -> None:
+    def __init__(self, model: Module, weights: Weights, sources: Sequence[Values]) -> None:
         """Looks for the values in `sources`. Of several that fit equally, the first counts."""
-        self._parameters, self._sources = parameters, sources
-        self._by_place = {_place(one): one for one in parameters}
+        self._parameters, self._sources = weights.parameters, sources
+        self._by_place = {_place(one): one for one in weights.parameters}
         self._by_ending = collections.defaultdict(list)
-        own = set(parameters)
-        for name, parameter in model.named_parameters(remove_duplicate=False):
+        own = set(weights.parameters)
+        named = dict(model.named_parameters(remove_duplicate=False)) | weights.named
+        for name, parameter in named.items():
             if parameter in own:
                 ending = name.rpartition(".")[2]
                 self._by_ending[ending].append((f".{without_wrappers(name)}", parameter))
@@ -129,6 +136,15 @@ class Finder:
             options += [(keys[:-1], fitting)] * bool(fitting)
         votes = collections.Counter((path, one.source) for path, some in options for one in some)
         return [max(some, key=lambda one: votes[path, one.source]) for path, some in options]  # noqa: B023
+
+    def copies_in_memory(self) -> list[Tensor]:
+        """Returns the copies of parameters that any dict of this process has under their names."""
+        found = []
+        for one in gc.get_objects():
+            if issubclass(type(one), dict) and _may_be_copy(next(iter(dict.values(one)), None)):
+                named = {key: its for key, its in dict.copy(one).items() if isinstance(key, str)}
+                found += self.weights_in({k: its for k, its in named.items() if _may_be_copy(its)})
+        return [one.written for one in found if _place(one.written) not in self._by_place]
 
     def weights_of(self, storage: Any, copies: Iterable[Tensor]) -> list[Found]:
         """Does what weights_in() does, for the whole storage of a parameter or of one of `copies`.

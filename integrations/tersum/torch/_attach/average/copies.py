@@ -4,6 +4,7 @@ Their average needs the other ranks' weights of that step, which are gone when t
 written. A copy must still have this rank's own values, since the program may load it back.
 
 So from state_dict() until the next step, its tensors have a subclass that notes their copies.
+Shards cannot have one, so their copies are searched for when the next step begins.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from torch.nn import Module, Parameter
 
 from .... import _patches
 from ..._gradients.forward import Hook, hookable_modules, weakly
+from ..._replicas import is_spread
 from .weights import Weights
 
 _Tensors = weakref.WeakValueDictionary[int, Tensor]  # by id()
@@ -72,6 +74,7 @@ class Copies:
         """Hooks the model's state_dict(), and patches deep copies of parameters while it lives."""
         self._weights = weights
         self.fresh, self._views = _Tensors(), _Tensors()  # made since the last step
+        self.has_shown_shards = False  # in a state dict, since the last step
         for module in hookable_modules(model):
             if next(module.parameters(recurse=False), None) is not None:
                 module.register_state_dict_post_hook(Hook(weakly(self._on_state_dict)))
@@ -94,6 +97,7 @@ class Copies:
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             if parameter.requires_grad and type(tensor := state.get(prefix + name)) is Tensor:
                 self.watch(tensor, is_copy=False)
+            self.has_shown_shards |= parameter.requires_grad and is_spread(parameter)
 
     def _on_deep_copy(self, original: Callable[..., Tensor], parameter: Tensor, memo: Any) -> Any:
         """Stands in for Parameter.__deepcopy__(), to notice a copy of the model itself."""
@@ -104,6 +108,7 @@ class Copies:
 
     def take(self) -> list[weakref.ref[Tensor]]:
         """Returns the living copies that were made since the last call, and makes all plain."""
+        self.has_shown_shards = False
         if not (self.fresh or self._views):
             return []
         copies, views = list(self.fresh.values()), list(self._views.values())

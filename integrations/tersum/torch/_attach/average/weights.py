@@ -58,6 +58,7 @@ class Weights:
 
     def __init__(self) -> None:
         self.parameters: list[Tensor] = []
+        self.named: dict[str, Tensor] = {}  # FSDP hides them while it has gathered a module.
         self.steps, self.is_in_step = 0, False
         self.has_run_forward = False  # since the last step
         self.are_equal = True  # on all ranks, for certain
@@ -69,6 +70,7 @@ class Weights:
     def after_step(self, parts: list[Any], samples: dict[Tensor, Tensor]) -> None:
         """Counts a step. `samples` are those of the LoadWatcher."""
         self.parameters = [one for part in parts for one in part.named.values()]
+        self.named = {name: one for part in parts for name, one in part.named.items()}
         self.are_equal = all(part.has_just_averaged for part in parts)
         self._samples = samples
         self.follow_streams()
