@@ -360,6 +360,9 @@ def _fit_mesh(p):
         p.reset("lbfgs")
         p.avoid("clip", "norm")
         p.avoid("optimizer", "coupled")
+    if p.mesh == "by_hand" and p.is_fsdp and "+ef" in (p.compressor or ""):  # That is refused.
+        p.lean = p.entry == "lossy"
+        p.compressor = LEAN if p.lean else "none"
     if p.mesh == "tensor":  # PyTorch cannot mix meshes in one operation
         p.reset("foreach", "scaler", "compiled", "edit")
 

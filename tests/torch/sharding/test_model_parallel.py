@@ -251,12 +251,15 @@ def refusals(rank):
             tt.compress(wrap(Parts(mesh["tp"], 150, False), kind, mesh), LEAN)
     with pytest.raises(ValueError, match="Parts uses tensor parallelism alone"):
         tt.compress(Parts(mesh["tp"], 150, False), LEAN)
-    tt.compress(fully_shard(Parts(mesh["tp"], 150, True), mesh=mesh["dp"]), SMALL)
+    for kind in "fsdp", "ddp":
+        model = wrap(Parts(mesh["tp"], 150, by_hand=True), kind, mesh)
+        with pytest.raises(ValueError, match=r"could drift apart.*preset:lean"):
+            tt.compress(model, SMALL)
+        tt.compress(model, LEAN)
 
 
-def test_what_cannot_be_kept_equal_is_refused_or_gets_a_warning(job, capfd):
+def test_what_cannot_be_kept_equal_is_refused(job):
     job(refusals, hosts="aaab", backend="gloo", device="cpu")
-    assert capfd.readouterr().err.count('can then drift apart: use "preset:lean"') == 1
 
 
 def planned_by_each_group(rank):

@@ -30,7 +30,7 @@ from .clipping import Norms
 from .exchange import Exchange
 from .forward import Hook
 from .in_flight import Overlap
-from .parallel import keeping_replicas_equal, outside_of, warn_of_residuals
+from .parallel import keeping_replicas_equal, outside_of
 from .rules import Choice
 from .tap import (
     Early,
@@ -101,6 +101,7 @@ class DdpSource:
         self._scaler, self._clip, self._follows = scaler, clip, follows
         self._names = hidden_parameters(model) or {p: n for n, p in model.module.named_parameters()}
         hosts, outside = Hosts(), outside_of(model)
+        outside.refuse_hidden_replicas(choice)
         choice = keeping_replicas_equal(model, outside, hosts, choice)
         self.outside_backends = outside.backends()  # these reach the tensor-parallel ranks
         self._reduced = reduced_parameters(model)
@@ -123,8 +124,6 @@ class DdpSource:
         self._step: _Step | None = None
         self._steps, self._was_static, self._counters = 0, False, Counters()
         self._spread = hosts.ask(self.group)
-        if outside.is_opaque and self._average.exchange.is_stateful:
-            warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
         # Runs before a backward pass changes the residuals, and returns where to add its norms.
         self.before_backward: Callable[[], Norms | None] = lambda: None
         tap.register()  # This comes last, so that an error above leaves the model as it was.

@@ -8,7 +8,6 @@ in the same way.
 
 from __future__ import annotations
 
-import functools
 import math
 import re
 import weakref
@@ -19,7 +18,6 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ... import _beside, _settings
-from ..._output import Log
 from .. import _groups
 from .._counters import Hosts
 from .._private_parameters import layout_under_ddp, root_of, unflattened_dimensions
@@ -155,6 +153,20 @@ class Outside:
         """Returns Tersum's backend for each outside dimension's group. It may be collective."""
         return [_groups.backend_of(one.group) for one in self.dimensions]
 
+    def refuse_hidden_replicas(self, choice: Choice | None) -> None:
+        """Raises ValueError if the state of `choice` could let replicas drift apart unseen.
+
+        Residuals follow overflows and clipping, which differ between the data-parallel groups. No
+        group can ask the others, since these may as well be pipeline stages.
+        """
+        if self.is_opaque and choice is not None and choice.can_keep_state:
+            raise ValueError(
+                "no DTensor shows what the mesh's other dimensions are used for, so with error "
+                "feedback the replicas of a parameter could drift apart: use a compressor without "
+                'state, such as "preset:lean", or name a dimension of pipeline stages "pp", and '
+                'one of data "dp"'
+            )
+
     def require_same_arithmetic(
         self, groups: Sequence[dist.ProcessGroup], hosts: Hosts, choice: Choice
     ) -> None:
@@ -227,14 +239,3 @@ def keeping_replicas_equal(
     if outside.agree_on([list(parameter.shape) for parameter in named]) and is_stateless:
         return choice
     return with_rules(choice, [*(Rule(name, "none") for name in replicated), *rules_of(choice)])
-
-
-@functools.cache
-def warn_of_residuals(reason: str) -> None:
-    """Warns on rank 0, once per `reason`, that error feedback may let replicas drift apart."""
-    if dist.get_rank() == 0:
-        Log().warning(
-            "tersum: %s. With error feedback, replicas of a parameter in different data-parallel "
-            'groups can then drift apart: use "preset:lean", which keeps them equal',
-            reason,
-        )

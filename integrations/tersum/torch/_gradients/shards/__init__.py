@@ -23,7 +23,6 @@ from ..._weights.packed import is_packed
 from ..._wrappers import is_sharded
 from ..clipping import Norms
 from ..exchange import Exchange
-from ..parallel import warn_of_residuals
 from ..rules import Choice
 from . import local, resharding
 from .cuts import Cuts, cuts_of
@@ -119,10 +118,6 @@ class Shards:
         last = {one.stages[-1].group.group_name for one in self._modules if one.stages}
         most = self._budget.window / max(1, len(last))
         self._flights = {stage.group.group_name: Flight(most) for stage in self.sums}
-        if any(one.outside.is_opaque for one in cuts) and any(
-            exchange.is_stateful for exchange in self.exchanges()
-        ):
-            warn_of_residuals("no DTensor shows what the mesh's other dimensions are used for")
         named = [(name or "root", unit) for name, _, unit in found if accumulation]
         outsides = list(dict.fromkeys(one.outside for one in cuts if named and one.replicated))
         gaining = local.units_that_gain(named, self._hosts, outsides)

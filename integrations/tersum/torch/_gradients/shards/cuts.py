@@ -126,6 +126,8 @@ def cuts_of(
 
     units: The model's FSDP parameter groups, each with the name of its module.
     choice: The compressor and the rules, or None for no rules.
+
+    Raises ValueError as Outside.refuse_hidden_replicas() does.
     """
     rules = [] if choice is None else _rules.rules_of(choice)
     prefixes = collections.defaultdict(list)
@@ -140,6 +142,7 @@ def cuts_of(
             ranks = mesh.mesh.flatten().tolist()
             size, keeps_state = unit.shards * unit.replicas, bool(choice and choice.can_keep_state)
             outsides[groups] = Outside(ranks, size, mesh, dimensions, keeps_state)
+            outsides[groups].refuse_hidden_replicas(choice)
         modules = _rules.module_aliases(model, name)
         for_all = {rule for rule in rules if rule.matches_module(modules, unit.shards)}
         specs, first_names = [], []
