@@ -19,7 +19,7 @@ from torch import Tensor
 from .. import _devices, _optimizers, _patches, _torch_private
 from .._output import Log
 from .delivery import Delivery
-from .evidence import Evidence
+from .evidence import Evidence, Reason
 from .parts import Owed, Parts, Way
 from .verdict import ROWS, Doubt, Verdict, hurries, require_agreement, table_of, verdict_of
 
@@ -233,7 +233,7 @@ class LoopWatch:
 
         Call it before a pass sends its first gradient. It returns the number of undone passes, or
         0 if only some parts were cleared. It raises Doubt if the ranks have cleared differently,
-        or in a doubt about a compressor that defines the update.
+        if passes cannot be undone, or in a doubt about a compressor that defines the update.
 
         table: The reduced vote(). With None, which all ranks must pass alike, the passes count as
             used, and it does not communicate.
@@ -245,6 +245,8 @@ class LoopWatch:
             undone = self._undo_passes(verdict)
             if verdict.doubt is not None:
                 self._evidence.doubts.clear()
+                if verdict.doubt is Reason.TOO_MANY:  # The earlier residuals are gone.
+                    raise Doubt(verdict.doubt.value)
                 self.drop_state(verdict.doubt.value)
         finally:
             self._begin_pass(verdict.kept)
@@ -294,7 +296,7 @@ class LoopWatch:
         asks = weakref.WeakMethod(self._is_unapplied)
         self._parts.begin_pass(
             kept,
-            is_alert and self._may_copy,
+            self.has_state and self._may_copy,
             evidence.is_wary,
             lambda parts: bool((method := asks()) and method(parts)),
         )

@@ -1,6 +1,7 @@
 """A loop that may not apply each pass once goes on without state, and gets what was owed."""
 
 import copy
+from unittest import mock
 
 import pytest
 import tersum.torch as tt
@@ -261,12 +262,15 @@ def test_a_load_before_the_step_is_no_rollback(job, capfd):
 
 
 def too_many(rank):
-    run = Run(rank)
-    assert not run.play("bsz" * 20 + "xxzbszbs")[::2].any()  # It has no copy by then.
-    assert not run.reducer.has_state
+    for kind in "ddp", "fsdp2":
+        got, right = Run(rank, kind), Run(rank, kind)
+        assert torch.equal(got.play("bsz" * 20 + "xxzbszbs"), right.play("bsz" * 22)), kind
+        assert got.reducer.has_state
+    with mock.patch("tersum._loops._MOST_COPIED", 0), pytest.raises(Doubt, match="then cleared"):
+        Run(rank).play("bszxxzb")
 
 
-def test_passes_that_cannot_be_undone_are_a_doubt(job):
+def test_several_passes_are_undone_at_any_time_or_refused(job):
     job(too_many)
 
 
