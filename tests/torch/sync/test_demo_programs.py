@@ -122,6 +122,32 @@ def test_parameters_may_be_unused_frozen_or_added(job):
     assert torch.equal(*job(change_the_model))
 
 
+def pause(rank):
+    """The gradients depend on neither the weights nor the other parameter."""
+
+    def after(steps, resumes=False):
+        model = torch.nn.ParameterList(torch.zeros(70, 70, device=rank.device) for _ in range(2))
+        optimizer = tt.DeMo(model, 0.01, k=4)
+        for step in steps:
+            model[0].requires_grad_(step is not None)
+            generator = torch.Generator().manual_seed(10 * (step or 0) + rank.rank)
+            for one in model:
+                one.grad = torch.randn(70, 70, generator=generator).to(rank.device)
+            optimizer.step()
+            if resumes and step is None:
+                state, optimizer = copy.deepcopy(optimizer.state_dict()), tt.DeMo(model, 0.01, k=4)
+                optimizer.load_state_dict(state)
+        return model[0]
+
+    right = after([1, 2, 3, 4])
+    for resumes in False, True:
+        assert torch.equal(after([1, 2, None, None, 3, 4], resumes), right), resumes
+
+
+def test_a_frozen_parameter_keeps_its_momentum(job):
+    job(pause)
+
+
 def overflow(rank):
     expected = plainly(rank, [0, 2, 3])
     for is_scaled in True, False:

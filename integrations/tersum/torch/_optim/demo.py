@@ -42,7 +42,7 @@ living: weakref.WeakSet[DeMo] = weakref.WeakSet()
 
 
 class _Trained(NamedTuple):
-    """One trainable parameter of DeMo, with its parameter group and its description for Momenta."""
+    """One parameter with a momentum, with its parameter group and its description for Momenta."""
 
     parameter: Tensor
     group: dict[str, Any]
@@ -51,6 +51,8 @@ class _Trained(NamedTuple):
     def settings(self) -> str:
         """Returns the parameter's hyperparameters as a string, for comparison between ranks."""
         lr, decay = float(self.group["lr"]), float(self.group["weight_decay"])
+        if not self.parameter.requires_grad:
+            return "nothing, since it is frozen"
         return f"lr={lr!r}, weight_decay={decay!r}, {self.group['update']}, {self.entry.spec}"
 
 
@@ -76,8 +78,8 @@ def _refuse_compressed(modules: Iterable[nn.Module]) -> None:
 
 
 def _gradient_of(parameter: Tensor) -> Tensor:
-    """Returns a dense fp32 copy of the gradient for the exchange to overwrite; zeros if None."""
-    if parameter.grad is None:
+    """Returns a dense fp32 copy of the gradient for the exchange to overwrite, or zeros."""
+    if parameter.grad is None or not parameter.requires_grad:
         return torch.zeros(parameter.shape, dtype=torch.float32, device=parameter.device)
     values = torch.empty(parameter.shape, dtype=torch.float32, device=parameter.device)
     return values.copy_(parameter.grad.to_dense())
@@ -244,6 +246,8 @@ class DeMo(torch.optim.Optimizer):
     def _trained(self) -> list[_Trained]:
         """Returns a record for each non-empty trainable parameter, in the optimizer's order.
 
+        One that was frozen after an update is among them, so that it keeps its momentum.
+
         Raises ValueError for an invalid hyperparameter, a complex parameter, or parameters on
         several devices or on an unsupported one.
         """
@@ -256,7 +260,7 @@ class DeMo(torch.optim.Optimizer):
             found += [
                 _Trained(p, group, Entry(str(number), tuple(p.shape), p.device, spec))
                 for p, number in zip(group["params"], numbers)
-                if p.requires_grad and p.numel()
+                if (p.requires_grad or self.state.get(p, {}).get("step")) and p.numel()
             ]
         for one in found:
             _devices.check_device(one.parameter)
@@ -307,7 +311,7 @@ class DeMo(torch.optim.Optimizer):
                 )
                 return
             for one, direction, peak in zip(trained, directions, peaks):
-                if peak:
+                if peak and one.parameter.requires_grad:
                     _update(one.parameter, one.group, direction)
                     state = self.state[one.parameter]
                     state["step"] = state.get("step", 0) + 1
@@ -344,7 +348,8 @@ class DeMo(torch.optim.Optimizer):
             end_entry(True)  # dumps the flight recorder
             raise
         finally:
-            self._momenta.end(counts=peaks is not None)
+            frozen = [n for n, one in enumerate(trained) if not one.parameter.requires_grad]
+            self._momenta.end(peaks is not None, frozen)
         end_entry(False)
         return peaks
 

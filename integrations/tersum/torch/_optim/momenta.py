@@ -128,10 +128,15 @@ class Momenta:
             self._submit([_zeros(entry) for entry in self._entries])
         self.wait()
 
-    def end(self, counts: bool) -> None:
-        """Commits the step's momenta if `counts`, and else rolls back to those before the step."""
+    def end(self, counts: bool, frozen: list[int]) -> None:
+        """Commits the step's momenta if `counts`, and else rolls back to those before the step.
+
+        frozen: The indices of the entries whose momenta stay as they were in any case.
+        """
         self._works = []
-        if self._entries:
+        if counts and frozen:
+            self._kept.commit_without(frozen)
+        elif self._entries:
             (self._kept.commit if counts else self._kept.rollback)()
 
     def save(self, fetches: bool) -> list[State]:
