@@ -409,6 +409,31 @@ def test_an_elastic_batch_counts_once_whichever_optimizers_step(job):
     run_members(job, in_rounds, "abc")
 
 
+def accumulating(member):
+    def train(saved=None, all_ranks=False):
+        """Returns the last weights, and a checkpoint from inside the third batch."""
+        sync = member.start("local:steps=4")
+        if saved:
+            member.model.load_state_dict(saved[0])
+            sync.load_state_dict(saved[1])
+        for number in member.job.steps(4):
+            member.model(10**number * (1 + 2 * member.rank)).backward()
+            if number == 2 and not saved:
+                saved = copy.deepcopy([member.model.state_dict(), sync.state_dict(all_ranks)])
+            for optimizer in member.optimizers if number == 3 else ():
+                optimizer.step()
+        sync.close()
+        return values(member.model), saved
+
+    right, own = train()
+    assert right == [2222] * 2 == train(own)[0]
+    assert train(train(all_ranks=True)[1])[0] == right
+
+
+def test_an_elastic_sync_resumes_with_the_gradients_that_wait_for_an_update(job):
+    run_members(job, accumulating, "ab")
+
+
 def alone(member):
     member.start()
     model, optimizers = member.model, member.optimizers
@@ -437,10 +462,6 @@ def alone(member):
     member.model.load_state_dict(saved[0])
     sync.load_state_dict(saved[1])
     assert [member.step(4)[0] for _ in member.job.steps(7)] == expected
-    with pytest.warns(UserWarning, match="lacks gradients that wait for an update"):
-        for _ in member.job.steps(8):
-            member.step(4, stepping=())
-        sync.state_dict()
     sync.close()
 
 

@@ -154,11 +154,13 @@ class Checkpoints:
                     f"state_dict(all_ranks=True) has the residuals of {len(parts)} of "
                     f"{len(steps.members)} members: the others were lost, or have not called it"
                 )
+        rounds = state.method_state.get("sync()")
+        waiting = rounds.waiting_gradients() if rounds else state.accumulated_gradients(progress)
         shard = {
             "parts": parts,
             "fetched": {} if all_ranks or is_closed else self._fetch(),
             "held": state.held,
-            "gradients": state.accumulated_gradients(progress),
+            "gradients": waiting,
             "method": {name: one.state_dict() for name, one in state.method_state.items()},
         }
         job = {
@@ -202,10 +204,12 @@ class Checkpoints:
     def _save_program(self) -> torch.Tensor:
         """Serializes what differs between the members of a job with sync(), as a uint8 tensor.
 
-        That is the model, the optimizers and the program's other objects. With a delay it is also
-        the state of sync(), which has the weights that this member has sent in a round in flight.
+        That is the model, its accumulated gradients, the optimizers and the program's other
+        objects. With a delay it is also the state of sync(), which has the weights that this member
+        has sent in a round in flight.
         """
         program, rounds = self._state.program_state(), self._state.method_state["sync()"]
+        program["gradients"] = rounds.waiting_gradients()
         if rounds.has_delay:
             program["sync()"] = rounds.state_dict()
         return as_tensor(pack(program))
@@ -216,6 +220,7 @@ class Checkpoints:
         rounds = self._state.method_state["sync()"]
         program["model"] = self._with_present_names(program["model"])
         self._state.load_program_state(program)
+        self._state.set_gradients(program.get("gradients", {}))
         if "sync()" in program:
             rounds.load_state_dict(program["sync()"])
         elif rounds.has_delay and len(self._steps.members) > 1:

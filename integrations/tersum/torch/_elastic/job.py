@@ -298,7 +298,7 @@ class Job:
             16 bytes for each parameter and member, in the file and in host memory.
 
         Under compress(), it includes accumulated gradients that were already averaged, and batches
-        under no_sync() run again after the resume. Under sync(), it has no accumulated gradients.
+        under no_sync() run again after the resume. Under sync(), it has those of earlier batches.
 
         Raises RuntimeError if the gradients hold both an earlier average and batches under
         no_sync() that have not been averaged yet. Call it after the next update instead.

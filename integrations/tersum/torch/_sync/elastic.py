@@ -18,6 +18,7 @@ from .._elastic.packing import pack, unpack
 from .._elastic.state import Progress
 from .._elastic.steps import Steps
 from .._replicas import are_equal, local
+from .._wrappers import parameters_of
 from .warm_up import WarmUp
 
 
@@ -58,7 +59,8 @@ class ElasticSync:
         self.dense_bytes = 0
         self._has_replayed = False  # since the last sync round
         self._stepped: set[Any] = set()
-        self._has_counted = self._has_skipped = False
+        self._has_counted = False
+        self._before_batch: dict[str, torch.Tensor] = {}  # copies of the gradients that waited
         optimizers = steps.state.optimizers
         self._hooks = [one.register_step_pre_hook(self._before_step) for one in optimizers]
         self._hooks += [one.register_step_post_hook(self._after_step) for one in optimizers]
@@ -67,6 +69,7 @@ class ElasticSync:
             self._warm_up = WarmUp(steps, self._trained, method, self._needs_gradients)
         self._shared = steps.state.method_state["sync()"] = _SharedState(self._library, method)
         self._shared.complete = lambda: self._run_round(self._library.average)
+        self._shared.waiting_gradients = self._waiting_gradients
 
     def _needs_gradients(self) -> bool:
         """Returns whether the next step averages gradients, as in a warm-up or under "bsp"."""
@@ -272,6 +275,7 @@ class ElasticSync:
         self._trained.check()
         if self._waits_for_newcomers:  # in the next sync round
             self._steps.native.wait_for_all()
+        self._before_batch = {name: one.clone() for name, one in self._unapplied().items()}
         self._stepped, self._has_counted = set(), False
         if self._warm_up is not None:
             self._warm_up.begin_batch()
@@ -285,22 +289,26 @@ class ElasticSync:
         if self._warm_up is not None:
             self._warm_up.end_batch()
         if not self._has_counted:
-            self._has_skipped = True
             self._count_step()
 
     def checkpoint_progress(self) -> Progress:
         """Returns the job's position, at which a checkpoint that is made now would resume.
 
-        The result is not a copy. It warns of accumulated gradients, which a checkpoint would lose.
+        The result is not a copy.
         """
-        named = self._trained.named.values()
-        if self._has_skipped and not self._stepped and any(p.grad is not None for p in named):
-            warnings.warn(
-                "under sync() a checkpoint lacks gradients that wait for an update: call "
-                "job.state_dict() right after one",
-                stacklevel=3,
-            )
         return self._steps.state.progress
+
+    def _unapplied(self) -> dict[str, torch.Tensor]:
+        """Returns by name the gradients of the optimizers that made no step in the last batch."""
+        idle = (one for one in self._steps.state.optimizers if one not in self._stepped)
+        held = {parameter for one in idle for parameter in parameters_of(one)}
+        named = self._trained.named.items() if held else ()
+        return {name: p.grad.detach() for name, p in named if p in held and p.grad is not None}
+
+    def _waiting_gradients(self) -> dict[str, torch.Tensor]:
+        """Returns the accumulated gradients for a checkpoint, which repeats an open batch."""
+        is_open = self._steps.is_in_batch and not self._has_counted
+        return self._before_batch if is_open else self._unapplied()
 
     def replay_batch(self) -> None:
         """Catches up on a step that the others have made without this rank, without training.
@@ -353,6 +361,7 @@ class _SharedState:
         self._library, self._method, self._steps = library, method, 0
         # It completes a round in flight and averages the weights, and returns whether that counted.
         self.complete: Callable[[], bool] = bool
+        self.waiting_gradients: Callable[[], dict[str, torch.Tensor]] = dict  # of this member
 
     @property
     def has_delay(self) -> bool:
