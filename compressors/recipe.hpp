@@ -5,7 +5,7 @@
 #include <cstdint>
 #include <optional>
 
-#include "compressors/rounds/demo/demo.hpp"
+#include "compressors/wire/demo_options.hpp"
 #include "compressors/wire/keep_rule.hpp"
 #include "tersum/compressor.hpp"
 
@@ -20,15 +20,15 @@ struct Recipe {
   const Compressor* method = nullptr;
 
   unsigned bits = 0;
-  unsigned levels = 0;       ///< on either side of zero
-  bool euclidean = false;    ///< A block's scale is its norm, and not its largest magnitude.
-  bool wide_range = false;   ///< Floats of 8 bits are e5m2, and not e4m3.
-  float sparsity = 0;        ///< of 3lc
-  double clip = 0;           ///< of terngrad, in standard deviations
-  KeepRule keep;             ///< of the whole gradient, or of each chunk
-  std::size_t chunk = 0;     ///< 0 if the method chooses from the whole gradient
-  std::size_t rank = 0;      ///< of a matrix's factors
-  float vote_momentum = 0;   ///< of signsgd
+  unsigned levels = 0;        ///< on either side of zero
+  bool euclidean = false;     ///< A block's scale is its norm, and not its largest magnitude.
+  bool wide_range = false;    ///< Floats of 8 bits are e5m2, and not e4m3.
+  float sparsity = 0;         ///< of 3lc
+  double clip = 0;            ///< of terngrad, in standard deviations
+  KeepRule keep;              ///< of the whole gradient, or of each chunk
+  std::size_t chunk = 0;      ///< 0 if the method chooses from the whole gradient
+  std::size_t rank = 0;       ///< of a matrix's factors
+  float vote_momentum = 0;    ///< of signsgd
   demo::Options transform{};  ///< of demo
 
   bool quantises_values = false;  ///< It is a chain, such as "topk|qint".

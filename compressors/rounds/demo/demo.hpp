@@ -6,16 +6,12 @@
 #include <cstdint>
 #include <span>
 
+#include "compressors/wire/demo_options.hpp"
+
 namespace tersum::compressors::demo {
 
 inline constexpr std::size_t kSide = 64, kArea = kSide * kSide;
 inline constexpr unsigned kIndexBits = 12;
-
-struct Options {
-  std::size_t k;
-  float beta, alpha;
-  bool over_senders;
-};
 
 struct Tile {
   std::size_t top, left, height, width;
