@@ -4,7 +4,8 @@
     fine_tuning.py BUILD [--model M] [--settings S,...] [--runs FILE] SPEC...
 
 One process plays all hosts, with the library's codec and the optimizer of Hugging Face's Trainer:
-AdamW, a linear schedule, and clipping at a norm of 1. All methods see the same batches.
+AdamW or another --optimizer, a linear schedule, and clipping at a norm of 1. All methods see the
+same batches.
 
 Dense training doubles or halves its learning rate until both neighbours are worse. Each method
 then tries these three rates with the first seed, and repeats its best with two more seeds. It
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import importlib
 import json
 import statistics
 from collections.abc import Sequence
@@ -31,6 +33,7 @@ from tasks import HELD_OUT_TOKENS, FineTuning, rate_factor
 
 SEEDS = (1, 2, 3)
 LEAST_KEPT = 0.98
+OPTIMIZERS = ("adamw", "adafactor", "adamw_8bit")
 
 
 class Setting(NamedTuple):
@@ -49,6 +52,19 @@ SETTINGS = {
     "lora": Setting(2, 2, 2e-4, lora=True),
     "large-batch": Setting(2, 16, 1e-4),
 }
+
+
+def make_optimizer(name: str, weights: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
+    """Returns the optimizer that the Trainer makes for optim=`name`."""
+    optimizer: torch.optim.Optimizer
+    if name == "adafactor":
+        kind = importlib.import_module("transformers.optimization").Adafactor
+        optimizer = kind(weights, lr=0, scale_parameter=False, relative_step=False)
+    elif name == "adamw_8bit":
+        optimizer = importlib.import_module("bitsandbytes.optim").AdamW8bit(weights, weight_decay=0)
+    else:
+        optimizer = torch.optim.AdamW(weights, weight_decay=0, fused=True)
+    return optimizer
 
 
 class Trainings:
@@ -80,6 +96,8 @@ class Trainings:
         if spec != "none":  # dense training depends only on the whole batch
             key |= {"hosts": setting.hosts, "ddp": setting.ddp}
         key |= {"rate": rate, "seed": seed}
+        if self._options.optimizer != OPTIMIZERS[0]:
+            key |= {"optimizer": self._options.optimizer}
         return self._look_up(key) or self._record(key, self._train(setting, spec, rate, seed))
 
     def _train(self, setting: Setting, spec: str, rate: float, seed: int) -> float:
@@ -88,12 +106,12 @@ class Trainings:
         model = task.model(setting.lora)
         weights = [weight for weight in model.parameters() if weight.requires_grad]
         hosts = Hosts(weights, Codec(self._options.build, spec, seed), setting.hosts, setting.ddp)
-        adam = torch.optim.AdamW(weights, weight_decay=0, fused=True)
+        optimizer = make_optimizer(self._options.optimizer, weights)
         for step, batch in enumerate(task.batches(seed, steps, setting.hosts * setting.rows)):
-            adam.param_groups[0]["lr"] = rate * rate_factor(step, steps)
+            optimizer.param_groups[0]["lr"] = rate * rate_factor(step, steps)
             hosts.backward(functools.partial(task.loss, model), batch, step)
             torch.nn.utils.clip_grad_norm_(weights, 1)
-            adam.step()
+            optimizer.step()
         return task.held_out_loss(model)
 
     def _look_up(self, key: dict[str, Any]) -> float | None:
@@ -152,6 +170,7 @@ def main() -> None:
     add("specs", nargs="*", metavar="spec")
     add("--model", default="EleutherAI/pythia-14m", help="a name or a folder")
     add("--settings", default=",".join(SETTINGS), help="some of " + ",".join(SETTINGS))
+    add("--optimizer", choices=OPTIMIZERS, default=OPTIMIZERS[0], help="8 bits need bitsandbytes")
     add("--steps", type=int, default=200)
     add("--length", type=int, default=32, help="tokens of a row")
     add("--held-out", type=int, default=HELD_OUT_TOKENS, help="tokens for the loss")
