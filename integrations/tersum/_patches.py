@@ -356,12 +356,13 @@ def _after_own_load(original: Function, listeners: Listeners) -> Function:
 
     def both(optimizer: Any, state: dict[str, Any]) -> None:
         """Calls the listeners as LOADED_OPTIMIZER does, unless that sees the load too."""
-        is_load = "state" in vars(optimizer) and "param_groups" in state
         original(optimizer, state)
-        callers = (f.f_globals.get("__name__") for f, _ in traceback.walk_stack(sys._getframe()))
-        if is_load and _OPTIMIZER not in callers:
-            groups = [dict(one) for one in state["param_groups"]]  # Listeners change those.
-            _tell(listeners, None, optimizer, {**state, "param_groups": groups})
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+        load = next((one for one in frames if one.f_code.co_name == "load_state_dict"), None)
+        if load is not None and load.f_globals.get("__name__") != _OPTIMIZER:
+            owner, given, *_ = *map(load.f_locals.get, load.f_code.co_varnames[:2]), None, None
+            if owner is optimizer and isinstance(given, dict):  # `state` lacks its further keys.
+                _tell(listeners, None, optimizer, given)
 
     return both
 

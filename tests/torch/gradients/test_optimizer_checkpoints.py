@@ -141,7 +141,8 @@ class SelfLoading(torch.optim.SGD):
     """It loads as the optimizers of bitsandbytes do, without PyTorch's function and hooks."""
 
     def load_state_dict(self, state_dict):
-        (group,) = copy.deepcopy(state_dict)["param_groups"]
+        state_dict = copy.deepcopy(state_dict)
+        (group,) = state_dict["param_groups"]
         group["params"] = self.param_groups[0]["params"]
         self.__setstate__({"state": self.state, "param_groups": [group]})
 
@@ -154,6 +155,10 @@ def loads_by_itself(rank):
     expected = straight.train(range(3, STEPS))
     for order in ("before", "after"):
         assert torch.equal(Run(saved, order).train(range(3, STEPS)), expected), order
+    weights, state = torch.load(io.BytesIO(saved))
+    del state["param_groups"][0]["tersum"]  # The state of sync() is only at the top, too.
+    torch.save([weights, state], file := io.BytesIO())
+    assert torch.equal(Run(file.getvalue(), "after").train(range(3, STEPS)), expected)
 
 
 def test_an_optimizer_with_a_load_of_its_own_gets_the_residuals_too():
