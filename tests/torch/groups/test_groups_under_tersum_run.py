@@ -14,6 +14,7 @@ def train_in_small_groups(me, backend):
     )
     tersum.torch.compress(model, "fp16")
     model(torch.full((2048,), float(me.rank))).sum().backward()
+    dist.barrier()  # Rank 0 has the store, which the pair needs.
     return model.module.weight.grad.unique().tolist()
 
 
