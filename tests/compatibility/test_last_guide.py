@@ -21,6 +21,7 @@ PRINTED = {
     "benchmarks.md": ("Out of bounds values : 0 OK", 5),
     "ddp.md": ("of the dense bytes", 2),
     "failures.md": ("of 4 ends after step 16", 4),
+    "first-job.md": ("tersum: takes over", 1),
     "fsdp.md": ("tersum: takes over FSDP", 2),
     "horovod.md": ("of 2 has weights of norm", 4),
     "linking.md": ("MB in place of", 6),
