@@ -153,8 +153,8 @@ def test_training_goes_on_when_the_cache_fills_the_card_after_the_setup(
     assert "buffers for slices are full" not in capfd.readouterr().err
 
 
-def set_up_without_room(rank: Rank, free: int) -> list[str]:
-    """Returns the errors of the setups, for which rank 1 has only `free` bytes."""
+def set_up_without_room(rank: Rank, free: int) -> list[str] | list[float]:
+    """Returns the losses, or else the errors of the setups, for which rank 1 has `free` bytes."""
     model, step = trainer("ddp", rank.device)
     kept, errors = [], []
 
@@ -165,18 +165,29 @@ def set_up_without_room(rank: Rank, free: int) -> list[str]:
 
     def note(code: int) -> None:
         errors.append(_library._functions.tersum_error_name(code).decode())
+        kept.clear()
 
-    with around_setups(fill, note), pytest.raises(Exception, match="OutOfMemory"):
+    failure = contextlib.nullcontext() if free else pytest.raises(Exception, match="OutOfMemory")
+    with around_setups(fill, note), failure:
         tersum.torch.compress(model, LEAN)
-        step()
+        return [step() for _ in range(3)]
     return errors
 
 
-# With 65 KiB the status words of an exchange fit, and its buffers do not.
-@pytest.mark.parametrize(("hosts", "free"), [("ab", 0), ("ab", 65 << 10), ("aabb", 65 << 10)])
-def test_all_ranks_hear_that_one_has_no_room_at_the_setup(job: Any, hosts: str, free: int) -> None:
+def test_all_ranks_hear_that_one_has_no_room_at_the_setup(job: Any) -> None:
+    options = {"hosts": "ab", "backend": "simnccl", "environment": ENVIRONMENT, "timeout": 60}
+    assert job(set_up_without_room, 0, **options) == [["OutOfMemory"]] * 2
+
+
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_the_cpu_compresses_if_a_gpu_has_no_room_for_the_buffers(
+    job: Any, capfd: Any, hosts: str
+) -> None:
+    """With 65 KiB the status words of an exchange fit, and its buffers do not."""
     options = {"hosts": hosts, "backend": "simnccl", "environment": ENVIRONMENT, "timeout": 60}
-    assert job(set_up_without_room, free, **options) == [["OutOfMemory"]] * len(hosts)
+    for first, _, last in job(set_up_without_room, 65 << 10, **options):
+        assert last < 0.9 * first
+    assert capfd.readouterr().err.count("a GPU has no room for lean") == 1
 
 
 def bytes_of_delta_gathers(rank: Rank) -> list[int]:
