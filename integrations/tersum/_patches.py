@@ -362,7 +362,8 @@ def _after_own_load(original: Function, listeners: Listeners) -> Function:
         if load is not None and load.f_globals.get("__name__") != _OPTIMIZER:
             owner, given, *_ = *map(load.f_locals.get, load.f_code.co_varnames[:2]), None, None
             if owner is optimizer and isinstance(given, dict):  # `state` lacks its further keys.
-                _tell(listeners, None, optimizer, given)
+                groups = [*map(dict, given.get("param_groups", ()))]  # A listener pops our key.
+                _tell(listeners, None, optimizer, {**given, "param_groups": groups})
 
     return both
 

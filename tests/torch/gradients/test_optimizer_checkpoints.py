@@ -144,21 +144,24 @@ class SelfLoading(torch.optim.SGD):
         state_dict = copy.deepcopy(state_dict)
         (group,) = state_dict["param_groups"]
         group["params"] = self.param_groups[0]["params"]
+        self.state.update(zip(group["params"], state_dict["state"].values()))
         self.__setstate__({"state": self.state, "param_groups": [group]})
 
 
 def loads_by_itself(rank):
     torch.optim.SGD = SelfLoading
-    straight = Run()
+    straight = Run(momentum=0.5)  # It stays open, so two reducers see each load.
     straight.train(range(3))
     saved = straight.save()
     expected = straight.train(range(3, STEPS))
-    for order in ("before", "after"):
-        assert torch.equal(Run(saved, order).train(range(3, STEPS)), expected), order
-    weights, state = torch.load(io.BytesIO(saved))
-    del state["param_groups"][0]["tersum"]  # The state of sync() is only at the top, too.
-    torch.save([weights, state], file := io.BytesIO())
-    assert torch.equal(Run(file.getvalue(), "after").train(range(3, STEPS)), expected)
+    # The state of sync() is only at the top, and some programs keep only the groups.
+    for order, lacks in ("before", ""), ("after", ""), ("after", "group"), ("after", "top"):
+        weights, state = torch.load(io.BytesIO(saved))
+        if lacks:
+            del (state if lacks == "top" else state["param_groups"][0])["tersum"]
+        torch.save([weights, state], file := io.BytesIO())
+        resumed = Run(file.getvalue(), order, momentum=0.5)
+        assert torch.equal(resumed.train(range(3, STEPS)), expected), (order, lacks)
 
 
 def test_an_optimizer_with_a_load_of_its_own_gets_the_residuals_too():
