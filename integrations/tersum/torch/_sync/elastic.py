@@ -290,6 +290,7 @@ class ElasticSync:
             self._warm_up.end_batch()
         if not self._has_counted:
             self._count_step()
+        self._before_batch = {}  # Or the next batch would make its copy beside this one.
 
     def checkpoint_progress(self) -> Progress:
         """Returns the job's position, at which a checkpoint that is made now would resume.
