@@ -79,7 +79,11 @@ class CompressedGossip final : public ResumableMethod {
     from.get_all(average_);
   }
   std::vector<std::uint64_t> schedule() const override { return {next_, meeting_}; }
-  void start_over(int) override { meeting_ = 0; }
+  bool resume(const Schedules& all, std::uint64_t step) override {
+    if (await_same_round(all, step)) return true;
+    meeting_ = 0;
+    return false;
+  }
   std::uint64_t sent_bytes() const override { return communicator_.sent_bytes(); }
 
  private:

@@ -49,8 +49,14 @@ class Gossip : public ResumableMethod {
   void averaged(std::uint64_t step) override { begin(step); }
 
   void save(Writer& to) override {
+    try {
+      mail_.arrive();
+    } catch (const Error&) {  // an overdue round, and nothing in flight
+      for (const std::uint64_t number : {std::uint64_t{0}, kNone, meeting_}) to.put_number(number);
+      return to.put_number(0);
+    }
     for (const std::uint64_t number : {next_, due_, meeting_}) to.put_number(number);
-    const auto& arrived = mail_.arrive();
+    const auto& arrived = mail_.arrived();
     to.put_number(due_ == kNone ? 0 : arrived.size());
     if (due_ == kNone) return;
     to.put_all(sent_);
@@ -69,9 +75,11 @@ class Gossip : public ResumableMethod {
     }
   }
   std::vector<std::uint64_t> schedule() const override { return {next_, due_, meeting_}; }
-  void start_over(int) override {
+  bool resume(const Schedules& all, std::uint64_t step) override {
+    if (await_same_round(all, step) && due_ > step) return true;
     mail_.arrive();
     due_ = kNone;
+    return false;
   }
   std::uint64_t sent_bytes() const override { return communicator_.sent_bytes(); }
 

@@ -2,6 +2,7 @@
 // GradientExchange and ParameterClient.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <memory>
 #include <vector>
@@ -29,6 +30,14 @@ struct Scene {
                         const char* text) const;
 };
 
+/// Method::schedule() of each rank. That of a rank in its warm-up has only zeros.
+using Schedules = std::vector<std::vector<std::uint64_t>>;
+
+/// Returns whether all ranks have the same next round, and that comes after `step`.
+inline bool await_same_round(const Schedules& all, std::uint64_t step) {
+  return std::ranges::count(all, all[0]) == std::ssize(all) && all[0][0] > step;
+}
+
 class Method {
  public:
   virtual ~Method() = default;
@@ -46,19 +55,19 @@ class Method {
   /// All ranks have got the average of their parameters, after `step` steps.
   virtual void averaged(std::uint64_t step) = 0;
 
-  /// Numbers that are equal on all ranks unless a sync round lies between their states. Only for
-  /// methods that can load.
+  /// Numbers that are equal on all ranks unless a sync round lies between their states. The first is
+  /// the step of a next round. Only for methods that can load.
   virtual std::vector<std::uint64_t> schedule() const { return {}; }
-  /// After load() on all ranks, if a round lies between their states: drops what is in flight and the
-  /// residuals, and takes what all share from rank `leader`. Collective. begin() follows.
-  virtual void start_over(int /*leader*/) {}
+  /// After load() on all ranks: brings their states to `step`, the highest. Collective. If it returns
+  /// false, nothing is in flight, and begin() follows with the average of the parameters.
+  virtual bool resume(const Schedules& /*all*/, std::uint64_t /*step*/) { return false; }
   virtual std::uint64_t sent_bytes() const = 0;
 };
 
 /// A method whose ranks meet at fixed steps, so that their states between steps belong together.
 class ResumableMethod : public Method {
  public:
-  /// Between steps. What is under way arrives first.
+  /// Between steps. What is under way arrives first. A round that has failed is saved as overdue.
   virtual void save(Writer& to) = 0;
   virtual void load(Reader& from) = 0;
 };

@@ -156,15 +156,27 @@ void SyncState::before_update() {
   std::vector<Submission> all;
   for (const SyncParameter& parameter : scene_.model.parameters())
     all.push_back({all.size(), parameter.gradient});
-  gradients_->submit(all, scene_.stream);
-  gradients_->wait_all();
-  gradients_->commit();
+  try {
+    gradients_->submit(all, scene_.stream);
+    gradients_->wait_all();
+    gradients_->commit();
+  } catch (const Error&) {
+    gradients_->rollback();  // so that the state can still be saved
+    throw;
+  }
 }
 
 void SyncState::after_update() {
   ++step_;
   if (!method_ || step_ < plan().warmup) return;
-  if (step_ == plan().warmup) return begin();
+  if (step_ == plan().warmup) {
+    try {
+      return begin();
+    } catch (const Error&) {
+      --step_;  // The method has no state yet that could be saved.
+      throw;
+    }
+  }
   method_->after_update(step_);
   count(1);
 }
@@ -189,6 +201,7 @@ void SyncState::average_parameters() {
 }
 
 void SyncState::average() {
+  const std::uint64_t meetings = scene_.meetings;
   if (method_has_begun()) method_->settle();
   if (mean_) {
     std::vector<Submission> all;
@@ -197,7 +210,9 @@ void SyncState::average() {
     mean_->start(all, 1, scene_.stream);
     mean_->arrive();
   } else {
+    is_torn_ = scene_.meetings != meetings;
     average_parameters();
+    is_torn_ = false;
   }
   if (!method_has_begun()) return;
   method_->averaged(step_);
@@ -217,6 +232,7 @@ void SyncState::set_steps(std::uint64_t steps) {
 }
 
 std::vector<std::byte> SyncState::save() {
+  if (is_torn_) throw Error(Code::InvalidState, "save: a rank was lost during average()");
   sync::Writer to;
   const std::string text = sync::describe(plan());
   to.put(std::as_bytes(std::span(text)));
@@ -245,40 +261,43 @@ void SyncState::load(std::span<const std::byte> bytes) {
                                            std::to_string(scene_.rank()) + " of " +
                                            std::to_string(scene_.ranks()));
   step_ = from.get_number();
-  if (gradients_) gradients_->load(from.get());
+  std::uint64_t exchanges = 0;
+  if (gradients_) {
+    const auto part = from.get();
+    gradients_->load(part);
+    exchanges = Checkpoint(part).step();
+  }
   if (method_has_begun()) {
     method_->begin(step_);
     resumable(*method_, "load").load(from);
   }
-  if (scene_.ranks() > 1) agree_on_step();
+  if (scene_.ranks() > 1) agree_on_step(exchanges);
 }
 
-void SyncState::agree_on_step() {
+void SyncState::agree_on_step(std::uint64_t exchanges) {
   std::vector<std::uint64_t> own = method_ ? method_->schedule() : std::vector<std::uint64_t>();
   if (!method_has_begun()) std::ranges::fill(own, 0);
-  own.push_back(step_);
-  const std::size_t width = own.size();
-  std::vector<std::uint64_t> all(width * static_cast<std::size_t>(scene_.ranks()));
-  scene_.communicator.all_gather(own.data(), all.data(), width, DType::Int64).wait();
-  int leader = 0;  // the first of those with the most steps
-  bool same_step = true, same_schedule = true;
-  step_ = all[width - 1];
-  for (int rank = 1; rank < scene_.ranks(); ++rank) {
-    const auto theirs = std::span(all).subspan(width * static_cast<std::size_t>(rank), width);
-    same_step = same_step && theirs.back() == all[width - 1];
-    same_schedule = same_schedule && std::equal(theirs.begin(), theirs.end() - 1, all.begin());
-    if (theirs.back() > step_) leader = rank;
-    step_ = std::max(step_, theirs.back());
+  own.insert(own.begin(), {step_, exchanges});
+  std::vector<std::uint64_t> all(own.size() * static_cast<std::size_t>(scene_.ranks()));
+  scene_.communicator.all_gather(own.data(), all.data(), own.size(), DType::Int64).wait();
+  std::vector<std::uint64_t> steps, all_exchanges;
+  sync::Schedules schedules;
+  for (std::size_t first = 0; first < all.size(); first += own.size()) {
+    const auto theirs = std::span(all).subspan(first, own.size());
+    steps.push_back(theirs[0]);
+    all_exchanges.push_back(theirs[1]);
+    schedules.emplace_back(theirs.begin() + 2, theirs.end());
   }
-  // Between the same two rounds, a rank that is behind only skips local steps.
-  if (same_schedule && (same_step || method_has_begun())) return;
+  const auto leader = static_cast<int>(std::ranges::max_element(steps) - steps.begin());
+  step_ = std::ranges::max(steps);
   if (method_has_begun()) {
-    method_->start_over(leader);
+    if (method_->resume(schedules, step_)) return;
     average_parameters();
     return method_->begin(step_);
   }
-  gradients_->reset();
-  gradients_->set_step(step_);
+  if (const auto [fewest, most] = std::ranges::minmax(all_exchanges); fewest < most)
+    sync::align(scene_.communicator, *gradients_, exchanges == most);
+  if (std::ranges::min(steps) == step_) return;
   with_all([&](const Elements& data) {
     return scene_.communicator.broadcast(data.data, data.count, data.dtype, leader);
   });

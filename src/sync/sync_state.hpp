@@ -35,7 +35,8 @@ class SyncState {
   /// The method takes over: everybody has the parameters of rank 0.
   void begin();
   /// After load(): gives all ranks the highest step count, and a state that fits it. Collective.
-  void agree_on_step();
+  /// `exchanges`: how many this rank's state has made of gradients.
+  void agree_on_step(std::uint64_t exchanges);
   void average_parameters();
   std::uint64_t dense_bytes_per_step() const;
   /// For tersum-status and the metrics. `steps`: that the method has made since the last call.
@@ -46,6 +47,7 @@ class SyncState {
   std::unique_ptr<sync::Method> method_;  ///< null: gradients are all
   std::unique_ptr<sync::Averaging> mean_;  ///< for average(), if ranks meet elsewhere
   std::uint64_t step_ = 0;
+  bool is_torn_ = false;  ///< a failed average() has destroyed the result of a round
   std::uint64_t counted_bytes_ = 0;  ///< of the method's, in the session's Counters
 };
 

@@ -10,6 +10,8 @@
 // (EASGD, 1412.6651); Therien et al. 2025 (MuLoCo, 2505.23725); Sarfi et al. 2025 (SparseLoCo,
 // 2508.15706).
 #include <algorithm>
+#include <compare>
+#include <functional>
 
 #include "compressors/rules.hpp"
 #include "src/sync/method.hpp"
@@ -19,28 +21,10 @@ namespace {
 
 using compressors::OuterStep;
 
-class GroupAveraging final : public Averaging {
- public:
-  GroupAveraging(GradientExchange exchange, int ranks)
-      : exchange_(std::move(exchange)), ranks_(ranks) {}
-
-  void start(std::span<const Submission> all, double memory, Stream stream) override {
-    if (memory < 1) exchange_.scale_residuals(memory);
-    exchange_.submit(all, stream);
-  }
-  void arrive() override {
-    exchange_.wait_all();
-    exchange_.commit();
-  }
-  int ranks() const override { return ranks_; }
-  std::vector<std::byte> save() override { return exchange_.save(); }
-  void load(std::span<const std::byte> bytes) override { exchange_.load(bytes); }
-  void reset() override { exchange_.reset(); }
-  std::uint64_t sent_bytes() const override { return exchange_.statistics().sent_bytes; }
-
- private:
-  GradientExchange exchange_;
-  int ranks_;
+/// Fragment::next and Fragment::due of a saved state. A later state compares greater.
+struct Place {
+  std::uint64_t next, due;
+  auto operator<=>(const Place&) const = default;
 };
 
 /// A part of the model that meets at a time.
@@ -58,6 +42,13 @@ struct Fragment {
 
   void arrive() {
     if (due != kNone) exchange->arrive();
+  }
+  /// The same, but returns whether that has failed.
+  bool fails() try {
+    arrive();
+    return false;
+  } catch (const Error&) {
+    return true;
   }
 };
 
@@ -115,10 +106,10 @@ class Together final : public ResumableMethod {
     put(to, common_);
     put(to, velocity_);
     for (Fragment& fragment : fragments_) {
-      fragment.arrive();
-      to.put_number(fragment.next);
-      to.put_number(fragment.due);
-      if (fragment.due != Fragment::kNone) {
+      const bool is_undone = fragment.fails();
+      to.put_number(is_undone ? fragment.due - plan().delay : fragment.next);
+      to.put_number(is_undone ? Fragment::kNone : fragment.due);
+      if (!is_undone && fragment.due != Fragment::kNone) {
         put(to, fragment.values);
         put(to, fragment.lacks_before ? FloatArray() : fragment.before);
       }
@@ -149,15 +140,19 @@ class Together final : public ResumableMethod {
     return steps;
   }
 
-  void start_over(int leader) override {
-    for (Fragment& fragment : fragments_) {
-      fragment.arrive();
-      fragment.due = Fragment::kNone;  // the parameters still have the changes that it sent
-      fragment.exchange->reset();
+  bool resume(const Schedules& all, std::uint64_t step) override {
+    for (std::size_t f = 0; f < fragments_.size(); ++f) {
+      Fragment& fragment = fragments_[f];
+      std::vector<Place> places;
+      for (const auto& one : all) places.push_back({one[2 * f], one[2 * f + 1]});
+      if (std::ranges::count(places, places[0]) < std::ssize(places)) catch_up(fragment, places);
+      if (fragment.due <= step) finish(fragment);
+      while (fragment.next <= step) {  // It has failed, or was due after one that has.
+        start(fragment, fragment.next);
+        if (fragment.due <= step) finish(fragment);
+      }
     }
-    if (velocity_.values.empty()) return;
-    scene_.communicator.broadcast(velocity_.at(0), velocity_.values.size(), DType::Float32, leader)
-        .wait();
+    return true;
   }
 
   std::uint64_t sent_bytes() const override {
@@ -210,18 +205,20 @@ class Together final : public ResumableMethod {
     const std::size_t count = gradients.size();
     GradientExchange exchange(scene_.communicator, std::move(gradients), options);
     if (plan().momentum > 0) scene_.warn_of_momentum(exchange, count, kTwoOuterMomenta);
-    return std::make_unique<GroupAveraging>(std::move(exchange), scene_.ranks());
+    return make_group_averaging(scene_.communicator, std::move(exchange));
+  }
+
+  /// Fills `values` and `before` for a round that starts now.
+  void measure(Fragment& fragment) {
+    fragment.lacks_before = false;
+    if (deltas()) return run(OuterStep::Pass::Measure, fragment);
+    scene_.model.read(fragment.values.values, fragment.first);
+    if (plan().delay > 0) std::ranges::copy(fragment.values.values, fragment.before.values.begin());
   }
 
   void start(Fragment& fragment, std::uint64_t step) {
     const std::span<float> values = fragment.values.values;
-    fragment.lacks_before = false;
-    if (deltas()) {
-      run(OuterStep::Pass::Measure, fragment);
-    } else {
-      scene_.model.read(values, fragment.first);
-      if (plan().delay > 0) std::ranges::copy(values, fragment.before.values.begin());
-    }
+    measure(fragment);
     std::vector<Submission> all;
     for (std::size_t p = 0; p < fragment.parameters; ++p)
       all.push_back({p, values.data() + scene_.model.offset(fragment.first + p) - fragment.offset});
@@ -244,28 +241,84 @@ class Together final : public ResumableMethod {
     scene_.model.write(came, fragment.first);
   }
 
-  /// Over the fragment's parameters.
-  void run(OuterStep::Pass pass, const Fragment& fragment) {
+  /// Gives all ranks the newest of their `places`, and what belongs to it. Collective.
+  ///
+  /// A rank has taken part in the rounds after its state. So these have its changes and what it owed,
+  /// and it only follows their result.
+  void catch_up(Fragment& fragment, const std::vector<Place>& places) {
+    const auto newest = std::ranges::max_element(places);
+    const auto leader = static_cast<int>(newest - places.begin());
+    const Place own = places[static_cast<std::size_t>(scene_.rank())];
+    const bool is_warming_up = own.next == 0, is_in_flight = newest->due != Fragment::kNone;
+    if (is_warming_up) {
+      fragment.arrive();
+    } else if (own != *newest && own.due != Fragment::kNone) {
+      finish(fragment);
+    }
+    const bool has_sent_all = own.next == newest->next;
+    const bool lacks_result = own.next < (is_in_flight ? newest->due - plan().delay : newest->next);
+    const std::size_t count = fragment.values.values.size();
+    const auto share = [&](float* values) {
+      if (values) scene_.communicator.broadcast(values, count, DType::Float32, leader).wait();
+    };
+    if (deltas()) {
+      share(common_.at(fragment.offset));
+      share(velocity_.at(fragment.offset));
+      if (lacks_result) approach(fragment, is_warming_up || plan().carry ? 1 : pull(fragment));
+    } else {
+      Floats parameters(count);
+      scene_.model.read(parameters, fragment.first);
+      share(parameters.data());
+      if (lacks_result) scene_.model.write(parameters, fragment.first);
+    }
+    if (is_in_flight && !has_sent_all) measure(fragment);
+    if (is_in_flight) share(fragment.values.at(0));
+    fragment.next = newest->next;
+    fragment.due = newest->due;
+    if (std::ranges::count(places, newest->next, &Place::next) < std::ssize(places))
+      fragment.exchange->align(has_sent_all);
+  }
+
+  /// How far a round takes the parameters towards the common model.
+  float pull(const Fragment& fragment) const {
     const bool elastic = plan().mixing == SyncMixing::Elastic;
-    const double pull = elastic ? plan().rate / fragment.exchange->ranks() : 1 - plan().keep;
+    return static_cast<float>(elastic ? plan().rate / fragment.exchange->ranks() : 1 - plan().keep);
+  }
+
+  void run(OuterStep::Pass pass, const Fragment& fragment) {
+    run(fragment, [&](OuterStep& step, std::size_t offset) {
+      step.pass = pass;
+      step.velocity = velocity_.at(offset);
+      step.before = fragment.lacks_before ? nullptr : fragment.before.at(offset - fragment.offset);
+      step.rate = static_cast<float>(plan().rate);
+      step.momentum = static_cast<float>(plan().momentum);
+      step.pull = pull(fragment);
+      step.nesterov = plan().nesterov;
+      step.elastic = plan().mixing == SyncMixing::Elastic;
+    });
+  }
+
+  /// The parameters go `share` of the way to the common model, which stays.
+  void approach(const Fragment& fragment, float share) {
+    run(fragment, [&](OuterStep& step, std::size_t) {
+      step.pass = OuterStep::Pass::Follow;
+      step.rate = 0;
+      step.pull = share;
+    });
+  }
+
+  /// Runs a pass over each of the fragment's parameters. complete(step, offset) says what it does.
+  void run(const Fragment& fragment, const std::function<void(OuterStep&, std::size_t)>& complete) {
     for (std::size_t p = fragment.first; p < fragment.first + fragment.parameters; ++p) {
       const SyncParameter& parameter = scene_.model.parameters()[p];
       const std::size_t count = parameter.data.count, offset = scene_.model.offset(p);
       if (count == 0) continue;
       const std::size_t rows = parameter.shape.size() > 1 ? parameter.shape[0] : 1;
-      memory().run({.pass = pass,
-                    .tiles = {rows, count / rows, plan().tile},
-                    .common = common_.at(offset),
-                    .velocity = velocity_.at(offset),
-                    .before = fragment.lacks_before ? nullptr
-                                                    : fragment.before.at(offset - fragment.offset),
-                    .change = fragment.values.at(offset - fragment.offset),
-                    .rate = static_cast<float>(plan().rate),
-                    .momentum = static_cast<float>(plan().momentum),
-                    .pull = static_cast<float>(pull),
-                    .nesterov = plan().nesterov,
-                    .elastic = elastic},
-                   parameter.data, scene_.stream);
+      OuterStep step{.tiles = {rows, count / rows, plan().tile},
+                     .common = common_.at(offset),
+                     .change = fragment.values.at(offset - fragment.offset)};
+      complete(step, offset);
+      memory().run(step, parameter.data, scene_.stream);
     }
     memory().wait(scene_.stream);
   }

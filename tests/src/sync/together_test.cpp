@@ -1,4 +1,7 @@
 // ModelSync where all ranks meet: each method against its mathematics in one thread.
+#include <array>
+#include <optional>
+
 #include "src/sync_support.hpp"
 
 namespace tersum::test {
@@ -262,6 +265,118 @@ TEST(ModelSync, GoesOnFromOneCountAfterCheckpointsOfDifferentSteps) {
         second.sync.average();
         EXPECT_LT(distance(second.x, first.x), 10) << spec;
       });
+}
+
+/// Returns the bytes and the parameters of a training after `steps` of its 12 steps.
+std::pair<std::vector<std::byte>, Floats> saved_after(Trainee& trainee, std::uint64_t steps) {
+  std::pair<std::vector<std::byte>, Floats> saved;
+  for (std::uint64_t step = 1; step <= 12; ++step) {
+    trainee.step();
+    if (step == steps) saved = {trainee.sync.save(), trainee.x};
+  }
+  return saved;
+}
+
+TEST(ModelSync, ARankThatHasSavedBeforeARoundFollowsItsResult) {
+  struct Case {
+    const char* spec;
+    std::uint64_t behind, ahead;
+  };
+  constexpr int kRanks = 3;
+  World world = make_world(kRanks);
+  for (const Case& one : {Case{"diloco:steps=4", 7, 8},
+                          {"diloco:steps=2", 3, 8},
+                          {"diloco:steps=3,warmup=3", 2, 6},
+                          {"local:steps=4", 7, 8},
+                          {"muloco:steps=4,delay=1|none", 7, 8}})
+    each_rank(kRanks, [&](int rank) {
+      const Communicator& communicator = world[static_cast<std::size_t>(rank)];
+      Trainee first(communicator, one.spec), second(communicator, one.spec);
+      const auto [bytes, x] = saved_after(first, rank == 0 ? one.behind : one.ahead);
+      std::ranges::copy(x, second.x.begin());
+      second.sync.load(bytes);
+      second.go_on_from(one.ahead);
+      for (std::uint64_t step = one.ahead; step < 12; ++step) second.step();
+      first.sync.average();
+      second.sync.average();
+      // With a delay, rank 0 makes one step from other parameters.
+      const bool has_delay = std::string_view(one.spec).contains("delay");
+      EXPECT_LE(distance(second.x, first.x), has_delay ? 1 : 0) << one.spec;
+    });
+}
+
+TEST(ModelSync, OnlyARankThatHasSavedBeforeARoundDropsItsResiduals) {
+  World world = make_world(2);
+  for (const char* spec : {"sparseloco:steps=1,memory=1,min_bytes=0|topk:ratio=0.25+ef",
+                           "bsp|topk:ratio=0.25+ef"})
+    each_rank(2, [&](int rank) {
+      Floats x(2000), g(x.size());
+      const auto make = [&] {
+        return ModelSync(world[static_cast<std::size_t>(rank)], {{"x", std::span(x), g.data()}}, spec);
+      };
+      const auto step = [&](ModelSync& sync, float factor) {
+        for (std::size_t i = 0; i < g.size(); ++i) g[i] = factor * static_cast<float>(i);
+        sync.before_update();
+        for (std::size_t i = 0; i < g.size(); ++i) x[i] += g[i];
+        sync.after_update();
+      };
+      ModelSync first = make(), second = make();
+      // Rank 0 owes half of its gradient after the second step, and rank 1 three quarters.
+      step(first, rank == 0 ? 2 : 0);
+      std::vector<std::byte> saved = first.save();
+      const Floats then = x;
+      step(first, rank == 0 ? 0 : 4);
+      if (rank == 0) std::ranges::copy(then, x.begin());
+      second.load(rank == 0 ? saved : first.save());
+      for (int rest = 0; rest < 8; ++rest) step(second, 0);
+      for (const std::size_t i : {100, 700, 1200, 1900})
+        EXPECT_EQ(x[i], static_cast<float>((i < 1000 ? 2 : 3) * i)) << spec << " " << i;
+    });
+}
+
+/// Returns the bytes and the parameters that `survivor` saves, when the other rank dies before step 8.
+std::pair<std::vector<std::byte>, Floats> saved_alone(const char* spec, int survivor) {
+  const auto hub = std::make_shared<transport::LoopbackHub>(2);
+  World world = make_mortal_world(hub);
+  std::optional<Trainee> trainees[2];
+  each_rank(2, [&](int rank) {
+    Trainee& trainee = trainees[rank].emplace(world[static_cast<std::size_t>(rank)], spec);
+    for (int step = 0; step < 7; ++step) trainee.step();
+    trainee.sync.save();  // What is in flight arrives.
+  });
+  hub->kill(1 - survivor);
+  Trainee& trainee = *trainees[survivor];
+  try {
+    trainee.step();
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): with a delay, the error comes later
+  }
+  return {trainee.sync.save(), trainee.x};
+}
+
+TEST(ModelSync, ARoundThatHasFailedIsMadeAfterTheLoad) {
+  World world = make_world(2);
+  for (const char* spec :
+       {"diloco:steps=4|topk:ratio=0.1+ef", "muloco:steps=4,delay=1,memory=0.5", "local:steps=4",
+        "bsp|topk:ratio=0.1+ef", "dpsgd:steps=4,delay=0", "choco:steps=4"}) {
+    const std::array saved{saved_alone(spec, 0), saved_alone(spec, 1)};
+    each_rank(2, [&](int rank) {
+      const auto r = static_cast<std::size_t>(rank);
+      Trainee resumed(world[r], spec), whole(world[r], spec);
+      std::ranges::copy(saved[r].second, resumed.x.begin());
+      resumed.sync.load(saved[r].first);
+      resumed.go_on_from(resumed.sync.statistics().steps);
+      while (resumed.sync.statistics().steps < 13) resumed.step();
+      for (int step = 0; step < 13; ++step) whole.step();
+      // Compressed gossip starts anew from the average, which is all that its rounds approach.
+      if (std::string_view(spec).starts_with("choco")) {
+        EXPECT_EQ(resumed.sync.statistics().meetings, 1U);
+      } else {
+        EXPECT_LT(distance(resumed.x, whole.x), 1e-5f) << spec;
+      }
+      resumed.sync.average();
+      whole.sync.average();
+    });
+  }
 }
 
 TEST(ModelSync, ChangesItsPaceInTheMiddle) {
