@@ -256,7 +256,7 @@ def refusals(rank):
 
 def test_wrong_arguments_states_and_orders_of_steps_are_refused(job, capfd):
     job(refusals, group_timeout=30)
-    assert capfd.readouterr().err.count("a rank has saved inside a step") == 1
+    assert capfd.readouterr().err.count("the checkpoint lacks that of a rank") == 1
 
 
 # ---- checkpoints ----

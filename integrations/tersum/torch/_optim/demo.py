@@ -335,7 +335,8 @@ class DeMo(torch.optim.Optimizer):
             if not has_plan:
                 require_agreement()
                 self._agreement.broadcast_new(parameters_of(self))
-            self._momenta.start(entries, values)
+            frozen = [n for n, one in enumerate(trained) if not one.parameter.requires_grad]
+            self._momenta.start(entries, values, frozen)
             require_agreement()
             self._momenta.wait()
             found = torch.stack([one.abs().max() for one in values]).tolist() if values else []
@@ -348,8 +349,7 @@ class DeMo(torch.optim.Optimizer):
             end_entry(True)  # dumps the flight recorder
             raise
         finally:
-            frozen = [n for n, one in enumerate(trained) if not one.parameter.requires_grad]
-            self._momenta.end(peaks is not None, frozen)
+            self._momenta.end(peaks is not None)
         end_entry(False)
         return peaks
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from .._checkpoints.entry import FORMAT, State
 from .._gradients.boundary import warn_of_checkpoint, warn_of_resume
 
 _WHAT = "DeMo's momenta"
+_CONTINUED = "its training has continued"  # The library says so of a rank that has ended the step.
 
 
 def state_of(rank: int, size: int, momenta: Any) -> State:
@@ -52,11 +54,12 @@ class Momenta:
         self._communicator = communicator
         self._entries: list[Entry] = []
         self._kept = KeptExchange()
-        self._kept.holds_step = True  # Only end() commits, and no save.
+        self._kept.holds_step = True  # A save commits nothing by itself.
         self._loaded: list[State] | None = None  # set by load(), used by the next start()
         self._loaded_before: list[State] | None = None
         self._expects_momenta = False  # The loaded state is of an optimizer that has stepped.
         self._works: list[Any] = []
+        self._frozen: list[int] = []
         self._last: list[State] | None = None  # fetched before the other ranks left
 
     def has_plan(self, entries: list[Entry]) -> bool:
@@ -66,15 +69,17 @@ class Momenta:
         """
         return bool(entries) and entries == self._entries and self._loaded is None
 
-    def start(self, entries: list[Entry], gradients: list[Tensor]) -> None:
+    def start(self, entries: list[Entry], gradients: list[Tensor], frozen: list[int]) -> None:
         """Starts to overwrite `gradients` with the ranks' common update directions. Collective.
 
         `gradients` has a contiguous fp32 tensor for each entry, which is added to its momentum. The
         exchange is first rebuilt if has_plan() is false. Call wait() and then end() afterwards.
+
+        frozen: The indices of the entries whose momenta stay as they are.
         """
         if not self.has_plan(entries):
             self._plan(entries)
-        self._last = None
+        self._last, self._frozen = None, frozen
         self._submit(gradients)
 
     def _plan(self, entries: list[Entry]) -> None:
@@ -128,36 +133,52 @@ class Momenta:
             self._submit([_zeros(entry) for entry in self._entries])
         self.wait()
 
-    def end(self, counts: bool, frozen: list[int]) -> None:
-        """Commits the step's momenta if `counts`, and else rolls back to those before the step.
-
-        frozen: The indices of the entries whose momenta stay as they were in any case.
-        """
-        self._works = []
-        if counts and frozen:
-            self._kept.commit_without(frozen)
+    def end(self, counts: bool) -> None:
+        """Commits the step's momenta if `counts`, and else rolls back to those before the step."""
+        if counts:
+            self._commit()
         elif self._entries:
-            (self._kept.commit if counts else self._kept.rollback)()
+            self._settle()
+            self._kept.rollback()
+        self._works = []
+
+    def _commit(self) -> None:
+        """Keeps the momenta of the step, if that is still open."""
+        if self._frozen:
+            self._kept.commit_without(self._frozen)
+        elif self._entries:
+            self._kept.commit()
+
+    def _settle(self) -> None:
+        """After a signal, commits the step in flight if it ends within seconds.
+
+        The other ranks may then have committed it, and all must save the momenta of one step.
+        """
+        if self._works and _interruptions.is_urgent():
+            with contextlib.suppress(Error, TimeoutError):
+                self._works[0].wait(_interruptions.PATIENCE)
+                self._commit()
 
     def save(self, fetches: bool) -> list[State]:
         """Returns this rank's momenta. If it `fetches`, rank 0 adds those of the other ranks.
 
-        Between load() and the next step, it returns what was loaded. It warns of any that it lacks,
-        as it does inside a step.
+        Between load() and the next step, it returns what was loaded. Inside a step it returns the
+        momenta of the last exchange that has ended. It warns of any that it lacks.
         """
         kept = self._kept
         if self._loaded is not None or not kept.has_state:
             return list(self._loaded or [])
         if self._last is not None:
             return self._last
-        if self._works or _interruptions.is_inside_update():
-            warn_of_checkpoint("it is saved inside a step", _WHAT)
-            return []
+        self._settle()
         limit = _interruptions.PATIENCE if _interruptions.is_urgent() else 0.0
         saved: list[Any]
         try:
-            can_fetch = fetches and kept.gradients
+            can_fetch = fetches and self._entries
             saved, missing = kept.fetch(True, limit=limit) if can_fetch else ([kept.save()], "")
+            if limit and kept.is_open and _CONTINUED in missing:  # The signal came inside submit().
+                self._commit()
+                saved, missing = kept.fetch(True, limit=limit)
         except (Error, MemoryError) as error:
             saved, missing = [], str(error) or "the memory does not suffice"
         if missing:

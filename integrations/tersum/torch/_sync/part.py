@@ -82,6 +82,9 @@ class Part:
         self._held: dict[str, torch.Tensor] = {}  # residuals that came when no rank had a gradient
         self._communicator = communicator.split(0, communicator.rank)
         self._counters: collections.Counter[str] = collections.Counter()
+        self._lent_at: int | None = None  # the library's sync rounds at lend(), until write()
+        self._before_count: dict[int, int] = {}  # from the library's steps to `steps`
+        self._is_restarting = False
         self.library = self._create()
 
     def _copy_of(self, parameter: torch.Tensor) -> torch.Tensor:
@@ -130,10 +133,16 @@ class Part:
             self.values[name].copy_(as_real(local(parameter)))
         self._moved.clear()
 
+    def lend(self) -> None:
+        """Calls read() for a sync round. Until write(), save() keeps that round's result too."""
+        self.read()
+        self._lent_at = self.library.statistics()["meetings"]
+
     def write(self) -> None:
         """Overwrites the parameters, except those set aside by park(), with their copies."""
         for name, parameter in self.named.items():
             store(local(parameter), self.values[name])
+        self._lent_at = None
 
     def _changed(self, names: Iterable[str]) -> list[str]:
         """Returns the names among `names` whose parameters differ from their copies."""
@@ -177,11 +186,13 @@ class Part:
             self.values[name].copy_(as_real(local(self.declared[name])))
         _replicas.make_equal(self._communicator, self.values, average=True)
         self._counters.update(self._library_counters())
+        self._is_restarting = True
         self.library.close()
         self._held.clear()
         for gradient in self._gradients.values():
             gradient.zero_()
         self.library = self._create()
+        self._is_restarting = False
 
     def rewind(self) -> None:
         """Sets the step count to 0, and copies the current weights as if they had just been loaded.
@@ -263,10 +274,10 @@ class Part:
         Call it only if needs_parameters() is true. It communicates, and advances the library's step
         count, but not the part's own `steps`.
         """
-        self.read()
+        self.lend()
+        self.was_loaded = self.is_waiting = False
         self.library.after_update()
         self.write()
-        self.was_loaded = self.is_waiting = False
 
     def gradient_kinds(self, has_gradients: bool) -> torch.Tensor:
         """Returns a uint8 CPU tensor with a row for each synchronized parameter's kind of gradient.
@@ -325,10 +336,15 @@ class Part:
         """Returns this rank's state as a dict for load(), without changing the part.
 
         It has the library's state and the step count, but does not replace the model's checkpoint.
+        A signal's handler may call it at any point of a step. Raises RuntimeError inside restart().
 
         loaded: the parameters that load_state_dict() has changed since the last step.
         """
+        if self._is_restarting:
+            raise RuntimeError("the method is starting anew from loaded weights")
         self.check()
+        counters = self.library.statistics()
+        has_result = self._lent_at not in (None, counters["meetings"])
         new_weights = {name: as_real(local(self.named[name])) for name in self._loaded(loaded)}
         copies = {
             n: new_weights.get(n, v).to("cpu", v.dtype, copy=True)
@@ -339,24 +355,25 @@ class Part:
         return {
             "names": list(self.declared),
             "library": torch.frombuffer(self.library.save(), dtype=torch.uint8),
-            "steps": self.steps,
+            "steps": self._before_count.get(counters["steps"], self.steps),
             "flags": flags,
             "held": dict(self._held),
             "loaded": list(copies.values()) if new_weights or self.was_loaded else [],
             "parked": {name: copies[name] for name in self.declared if name not in self.named},
             "moved": sorted(self._moved.union(self._changed(self.named)).difference(new_weights)),
+            "result": [self.values[name].to("cpu", copy=True) for name in self.named if has_result],
         }
 
     def load(self, state: dict[str, Any]) -> None:
         """Restores what save() returned on this rank. The model must have the weights of that time.
 
-        It is collective, and changes the weights if a sync round lies between the ranks' states.
+        It is collective, and changes the weights if they lack a sync round that any rank has begun.
         Only the key "library" is required. Raises ValueError if that is not a uint8 tensor.
         """
         saved = state["library"]
         if saved.dtype != torch.uint8:
             raise ValueError(f"the state of sync() must have dtype torch.uint8, not {saved.dtype}")
-        self._held = dict(state.get("held", {}))
+        self._held, self._before_count, self._lent_at = dict(state.get("held", {})), {}, None
         flags = state.get("flags", (False,) * 4)
         self.is_fresh, self.is_provisional, self.is_waiting, self.has_just_synced = flags
         parked = state.get("parked", {})
@@ -364,6 +381,8 @@ class Part:
         self.read()
         self._moved = set(state.get("moved", self.named))
         for name, values in parked.items():
+            self.values[name].copy_(values)
+        for name, values in zip(self.named, state.get("result", ())):
             self.values[name].copy_(values)
         self.library.load(array_of(_replicas.on_host(saved)))
         self.steps = state.get("steps", self.library.statistics()["steps"])
@@ -374,15 +393,19 @@ class Part:
         for values, loaded in zip(self.values.values(), state.get("loaded", ())):
             values.copy_(loaded)
 
-    def count_step(self) -> None:
+    @contextlib.contextmanager
+    def counting_step(self) -> Iterator[None]:
         """Adds 1 to `steps`, and counts the bytes that an fp32 all-reduce of gradients would send.
 
-        It does not advance the library.
+        The caller advances the library inside this context. Until then, save() leaves the step out.
         """
         elements = sum(self.values[n].numel() for n, p in self.named.items() if p.requires_grad)
         ranks = self._communicator.size
         self._counters["dense_bytes"] += 8 * elements * (ranks - 1) // ranks
-        self.steps += 1
+        self._before_count = {self.library.statistics()["steps"]: self.steps}
+        self.steps, self._lent_at = self.steps + 1, None
+        yield
+        self._before_count = {}
 
     def _library_counters(self) -> dict[str, int]:
         """Returns the sync rounds and sent bytes that the current ModelSync has counted."""

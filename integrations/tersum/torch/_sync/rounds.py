@@ -45,7 +45,7 @@ class Rounds:
         self._begin_entry = begin_entry
         self.parts: list[Part] = []
         self.steps_per_round: int | None = None  # the value given to set_steps()
-        self.is_inside_round = False  # it stays True if an exception ends the round
+        self.loading: tuple[Any, ...] | None = None  # the saved entry that is being restored
         self.optimizers = ResumedOptimizers(communicator)
         self._roll_call = RollCall(communicator)
         self._is_async = is_async(method)
@@ -117,14 +117,12 @@ class Rounds:
         Nothing is recorded for the asynchronous methods "adpsgd", "asp" and "ssp".
         """
         end = None if self._is_async else self._begin_entry()
-        self.is_inside_round = True
         try:
             yield
         except (PeerLost, Timeout):
             if end is not None:
                 end(True)  # before the program sees the error and exits
             raise
-        self.is_inside_round = False
         if end is not None:
             end(False)
 
@@ -223,7 +221,11 @@ class Rounds:
         been frozen and set aside. Under "adpsgd", "asp" and "ssp" it raises RuntimeError if weights
         were loaded, because these have no round in which all ranks could start anew.
         """
-        part.count_step()
+        with part.counting_step():
+            self._advance(part)
+
+    def _advance(self, part: Part) -> None:
+        """Implements end_step(), once the part has counted the step."""
         part.has_just_averaged = part.needs_gradients()
         first = self.parts[0]
         first_goes_on, part.steps_of_first = first.steps != part.steps_of_first, first.steps
@@ -282,7 +284,7 @@ class Rounds:
             everything = {n: p for part in self.parts for n, p in part.named.items()}
             _replicas.make_equal(self.communicator, everything, root=stale.index(0))
         for part in self.parts:
-            part.read()
+            part.lend()
         self._average_copies()
         for part in self.parts:
             part.write()

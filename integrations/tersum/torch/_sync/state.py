@@ -2,7 +2,7 @@
 
 Each rank has a key of its own, with a tuple under it. torch.distributed.checkpoint keeps one value
 for a key that several ranks have, and takes a tuple as one item of any size. The tuple is empty if
-the rank has saved inside a step.
+the rank could not read its state.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ def _checksum(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def save(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
-    """Returns the result of _whole(), or with a warning an empty entry if there is none now."""
-    reason = "a sync round is under way, or has failed" * rounds.is_inside_round
-    reason = boundary.SIGNAL if _interruptions.is_inside_update() else reason
-    saved = boundary.attempt(lambda: _whole(rounds, key, loaded), reason)
+    """Returns the result of _whole(), or with a warning an empty entry if that fails."""
+    if rounds.loading is not None:  # A signal has interrupted load().
+        return {key: rounds.loading}
+    saved = boundary.attempt(lambda: _whole(rounds, key, loaded), "")
     if isinstance(saved, str):
         boundary.warn_of_checkpoint(saved, _WHAT)
         return {key: ()}
@@ -51,7 +51,8 @@ def _whole(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any
     loaded: the parameters that load_state_dict() has changed since the last step.
     """
     checksum = _checksum(p for part in rounds.parts for p in part.declared.values())
-    parts = [part.save(loaded) for part in rounds.parts]
+    is_interrupted = _interruptions.is_inside_update()
+    parts = [{**part.save(loaded), "is_interrupted": is_interrupted} for part in rounds.parts]
     return {key: (parts, checksum, rounds.steps_per_round)}
 
 
@@ -91,6 +92,7 @@ def _outline(entry: tuple[Any, ...] | None) -> dict[str, Any]:
         "steps": [part["steps"] for part in parts],
         "flags": [part["flags"] for part in parts],
         "has_loaded": any(part.get("loaded") for part in parts),
+        "is_interrupted": any(part.get("is_interrupted") for part in parts),
         "names": [part["names"] for part in parts],
         "parked": [list(part.get("parked", ())) for part in parts],
         "steps_per_round": steps_per_round,
@@ -192,16 +194,35 @@ def load(
     first: the names of the parameters that were trainable at sync(), for states of Tersum 0.1.
     """
     entry = state.get(key)
+    rounds.loading = (entry[0], None, entry[2]) if entry else None  # The weights may change.
+    try:
+        _load(rounds, state, key, named, first)
+    except Exception as error:
+        if not _interruptions.is_from_signal(error):
+            rounds.loading = None
+        raise
+    rounds.loading = None
+
+
+def _load(
+    rounds: Rounds,
+    state: dict[str, Any],
+    key: str,
+    named: dict[str, torch.Tensor],
+    first: list[str],
+) -> None:
+    """Implements load()."""
+    entry = state.get(key)
     answers = _replicas.gather(rounds.communicator, [entry == (), _outline(entry)])
     lacks_one, outlines = any(is_empty for is_empty, _ in answers), [one for _, one in answers]
     counts = [(max(one["steps"], default=0), sum(one["steps"])) if one else () for one in outlines]
     leader = counts.index(max(counts))
-    outline = outlines[leader]
+    outline, is_interrupted = outlines[leader], any(one.get("is_interrupted") for one in outlines)
     if not lacks_one:
         saved, steps = _own_entry(state, key, named, first)
     if lacks_one or not _are_reconcilable(outlines):
         if rounds.communicator.rank == 0:
-            reason = "a rank has saved inside a step" if lacks_one else _CHANGED
+            reason = "the checkpoint lacks that of a rank" if lacks_one else _CHANGED
             boundary.warn_of_resume(reason, _WHAT)
         if outline:
             _start_over(rounds, outline, leader, named)
@@ -215,6 +236,9 @@ def load(
         for index, (part, its_state) in enumerate(zip(rounds.parts, saved)):
             shared = {name: outline[name][index] for name in ("steps", "flags") if outline}
             part.load({**its_state, **shared})
-    rounds.optimizers.follow(leader, has_missed_steps=lacks_one or len(set(counts)) > 1)
+            if is_interrupted and part.needs_gradients():  # No round would mend half an update.
+                _replicas.make_equal(rounds.communicator, part.named, root=leader)
+                part.read()
+    rounds.optimizers.follow(leader, lacks_one or is_interrupted or len(set(counts)) > 1)
     most = shards.maximum_in_replica(named, max((p.steps for p in rounds.parts), default=0))
     rounds.skip_to(most)
