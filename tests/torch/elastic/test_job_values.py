@@ -170,6 +170,48 @@ def test_all_that_was_held_back_arrives_after_a_restart_with_any_members(job):
     run(job, with_ever_fewer, members=3, ranks=1)
 
 
+def first_step(host, method, members=2, saved=None, steps=1):
+    """Only step 0 has gradients. Returns the model and the closed job."""
+    model, optimizer, job = started(host, min_ranks=members)
+    if method == EF:
+        tt.compress(model, EF)
+    else:
+        tt.sync(model, optimizer, method)
+    for part, state in zip((model, job), saved or ()):
+        part.load_state_dict(state)
+    for number in job.steps(steps):
+        optimizer.zero_grad()
+        (model[0] @ RAMP * (2 + 4 * host.index) * (number == 0)).backward()
+        optimizer.step()
+    job.close()
+    return model, job
+
+
+def after_close(host):
+    for method in EF, f"sparseloco:steps=1,memory=1|{EF}":
+        with warns():
+            model, job = first_step(host, method)
+            saved = copy.deepcopy([model.state_dict(), job.state_dict()])
+            if host.index:
+                with pytest.raises(RuntimeError, match=r"members' residuals.*before job\.close"):
+                    job.state_dict(all_ranks=True)
+            else:
+                saved[1] = job.state_dict(all_ranks=True)
+            for members in 2, 1:  # A single member has only the first one's file.
+                if host.index >= members:
+                    next(host.ports)
+                    continue
+                model, _ = first_step(host, method, members, saved, steps=12)
+                torch.testing.assert_close(model[0].detach(), -4 * RAMP)
+    _, job = first_step(host, "local:steps=2")
+    with pytest.raises(RuntimeError, match="members' steps since the last sync round"):
+        job.state_dict(all_ranks=True)
+
+
+def test_a_state_that_is_saved_after_close_has_all_residuals_once(job):
+    run(job, after_close, ranks=1)
+
+
 def drawing(host, seed, saved=None):
     model = nn.ParameterList([torch.zeros(1)])
     model.register_buffer("own", torch.zeros(()))
@@ -220,8 +262,6 @@ def with_losses(host):
     saved, counters = job.state_dict(), reducer.statistics()
     reducer.close()
     assert reducer.statistics() == counters and counters["steps"] == 2
-    with warns("has handed over the residuals"):
-        job.state_dict(all_ranks=True)
     for text in "keeps no residuals", "differ in whether they use sync()":
         model, optimizer, job = started(host)
         if "sync" in text:

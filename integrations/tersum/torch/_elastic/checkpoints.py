@@ -15,10 +15,9 @@ Members of the resumed job are numbered in the order of their arrival, so the pa
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
-import random
-import sys
 import warnings
 from collections.abc import Mapping
 from typing import Any
@@ -30,45 +29,17 @@ from ..._elastic.assigner import Assigner
 from ..._library import Error
 from ..._names import renamed
 from ..._tensors import as_real
+from .. import _interruptions
 from .._replicas import local
+from . import generators
 from .packing import as_bytes, as_tensor, pack, unpack
 from .state import VELOCITIES, Progress
 from .steps import Steps
 
 FORMAT = 1
 _LOST = "a member was lost while the elastic job was resuming: restart it"
+_HURRIED_BYTES = 1 << 28  # of the other members' residuals, which may delay an exit
 _Parts = dict[int, dict[str, Any]]  # by member
-
-
-def _gpu_generators(model: torch.nn.Module) -> list[tuple[Any, torch.device]]:
-    """Returns (device module, device), such as (torch.cuda, cuda:0), for each GPU of the model.
-
-    It leaves out devices whose module has no get_rng_state().
-    """
-    devices = sorted({one.device for one in model.parameters() if not one.is_cpu}, key=str)
-    modules = [(torch.get_device_module(device), device) for device in devices]
-    return [(module, device) for module, device in modules if hasattr(module, "get_rng_state")]
-
-
-def _save_generators(model: torch.nn.Module) -> dict[str, Any]:
-    """Returns the random number states of Python, NumPy, PyTorch's CPU and the model's GPUs."""
-    numpy = sys.modules.get("numpy")
-    return {
-        "python": random.getstate(),
-        "numpy": numpy and numpy.random.get_state(),
-        "cpu": torch.get_rng_state(),
-        "gpus": [module.get_rng_state(device) for module, device in _gpu_generators(model)],
-    }
-
-
-def _load_generators(model: torch.nn.Module, saved: dict[str, Any]) -> None:
-    """Restores the random number states that _save_generators() returned."""
-    random.setstate(saved["python"])
-    if saved["numpy"] and (numpy := sys.modules.get("numpy")):
-        numpy.random.set_state(saved["numpy"])
-    torch.set_rng_state(saved["cpu"])
-    for (module, device), state in zip(_gpu_generators(model), saved["gpus"]):
-        module.set_rng_state(state, device)
 
 
 def _real_values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -98,6 +69,8 @@ class Checkpoints:
         self._parts: _Parts = {}
         self._fetched: _Parts = {}  # These have only residuals.
         self._step = 0  # the step of the loaded checkpoint
+        self._had_local_steps = False  # Its members had different weights.
+        self._left: tuple[torch.Tensor, _Parts] | None = None  # the residuals at before_leave()
         steps.after_begin = self._after_begin
 
     @property
@@ -129,6 +102,31 @@ class Checkpoints:
 
     # ---- saving ----
 
+    def before_leave(self, is_exiting: bool) -> None:
+        """Keeps this rank's residuals, and on the first member the others', for a later save().
+
+        That checkpoint is of this step. A member that inherits the residuals has them from its next
+        step on, so no checkpoint has them twice.
+
+        is_exiting: whether the process is about to end. It then does not wait for a large fetch.
+        """
+        with contextlib.suppress(Error, MemoryError):  # save() then refuses.
+            own = as_tensor(self._steps.native.save())
+            is_small = len(own) * (len(self._steps.members) - 1) <= _HURRIED_BYTES
+            self._left = own, self._fetch() if is_small or not is_exiting else {}
+
+    def _lacking_after_leave(self, all_ranks: bool) -> str:
+        """Returns what a checkpoint should have, but cannot get since this rank has left, or ""."""
+        steps, has_state = self._steps, self._steps.native.has_state
+        if self._left is None:
+            return "the residuals, since this rank has left inside a step" * has_state
+        if not all_ranks or len(steps.members) < 2:
+            return ""
+        rounds = self._state.method_state.get("sync()")
+        if rounds and rounds.has_local_steps():
+            return "the other members' steps since the last sync round"
+        return "the other members' residuals" * (has_state and not self._left[1])
+
     def save(self, progress: Progress, all_ranks: bool, is_closed: bool) -> dict[str, Any]:
         """Returns the result of job.state_dict(), for a job that is to resume at `progress`.
 
@@ -136,15 +134,18 @@ class Checkpoints:
 
         all_ranks: whether to gather the state of all ranks, which is collective. It warns if some
             members are missing.
-        is_closed: whether this rank has left the job. Then nothing is gathered from other members,
-            and it warns that any residuals are gone.
+        is_closed: whether this rank has left the job. Then the residuals are those of
+            before_leave(). If it lacks any state, it raises RuntimeError, or after a signal warns.
         """
         if self._loaded is not None:
             return dict(self._loaded)
         steps, state = self._steps, self._state
         index, assigner = max(0, steps.index), steps.checkpoint_assigner
-        if is_closed and steps.native.has_state:
-            _warn("job.close() has handed over the residuals: call job.state_dict() before it")
+        if is_closed and (lacking := self._lacking_after_leave(all_ranks)):
+            text = f"job.state_dict() cannot get {lacking}: call it before job.close()"
+            if not (steps.signals.is_terminated or _interruptions.is_urgent()):
+                raise RuntimeError(text)
+            _warn(text)
         self._member.reshard()
         parts = {index: self._own_part(with_program=all_ranks and self._is_sync)}
         if all_ranks and steps.members and state.deferred is None and not is_closed:
@@ -156,9 +157,11 @@ class Checkpoints:
                 )
         rounds = state.method_state.get("sync()")
         waiting = rounds.waiting_gradients() if rounds else state.accumulated_gradients(progress)
+        fetched = self._left[1] if self._left else {} if all_ranks else self._fetch()
         shard = {
             "parts": parts,
-            "fetched": {} if all_ranks or is_closed else self._fetch(),
+            "fetched": fetched,
+            "has_local_steps": bool(rounds and rounds.has_local_steps()),
             "held": state.held,
             "gradients": waiting,
             "method": {name: one.state_dict() for name, one in state.method_state.items()},
@@ -193,8 +196,8 @@ class Checkpoints:
         model = self._state.model
         stored = model.state_dict().keys()
         part = {
-            "library": as_tensor(self._steps.native.save()),
-            "generators": _save_generators(model),
+            "library": self._left[0] if self._left else as_tensor(self._steps.native.save()),
+            "generators": generators.save(model),
             "buffers": {name: one for name, one in model.named_buffers() if name in stored},
         }
         if with_program:
@@ -312,6 +315,7 @@ class Checkpoints:
         for name in state.method_state.keys() & shard["method"].keys():
             if is_own or name != VELOCITIES:  # Velocities belong with the residuals.
                 state.method_state[name].load_state_dict(shard["method"][name])
+        self._had_local_steps = shard.get("has_local_steps", self._is_sync)
         self._parts = shard["parts"] if is_own else {}
         self._fetched = shard.get("fetched", {}) if is_own else {}
         if self._is_sync and "program" not in self._parts[job["member"]]:
@@ -385,7 +389,7 @@ class Checkpoints:
         """
         native = self._steps.native
         lost = ["some residuals"] * self._member.any(native.has_state and not has_residuals)
-        has_steps = self._is_sync and self._state.progress.last_step  # batches() repeats samples.
+        has_steps = self._had_local_steps and self._state.progress.last_step  # not in batches()
         if self._member.any(not has_parts) and has_steps:
             lost.append("any steps that other members had made since the last sync round")
         if lost and self._steps.index == self._member.rank == 0:
@@ -466,4 +470,4 @@ class Checkpoints:
             for name, saved in renamed(part["buffers"], buffers).items():
                 if name in buffers:
                     buffers[name].copy_(saved)
-        _load_generators(state.model, part["generators"])
+        generators.load(state.model, part["generators"])

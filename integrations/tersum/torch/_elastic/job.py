@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from ..._elastic import ElasticJob
+from .. import _interruptions
 from .._wrappers import unwrap_model
 from .checkpoints import Checkpoints
 from .data import Loader, Samples
@@ -290,8 +291,8 @@ class Job:
         """Returns the job's state, to be saved beside the model, optimizer and scheduler.
 
         It has the step, the position in the data, the state of sync(), and this rank's residuals
-        and random number generators. The first member also fetches the others' residuals. Call it
-        before close(), which gives the residuals away.
+        and random number generators. The first member also fetches the others' residuals. After
+        close(), the residuals are those of that moment.
 
         all_ranks: if True, the result has the state of all ranks, so one file is enough. All ranks
             must then make the call. Under a sync() with `delay`, a round in flight then takes up to
@@ -301,7 +302,9 @@ class Job:
         under no_sync() run again after the resume. Under sync(), it has those of earlier batches.
 
         Raises RuntimeError if the gradients hold both an earlier average and batches under
-        no_sync() that have not been averaged yet. Call it after the next update instead.
+        no_sync() that have not been averaged yet. Call it after the next update instead. After
+        close(), `all_ranks` raises it if state would be missing: on later members if there are
+        residuals, and under sync() if the members' weights differ.
 
         Example:
 
@@ -363,10 +366,15 @@ class Job:
             job.close()
             fine_tune_alone(model, optimizer)
         """
+        self._close(is_exiting=self._signals.is_terminated or _interruptions.is_urgent())
+
+    def _close(self, is_exiting: bool) -> None:
+        """Implements close(). `is_exiting` tells whether the process is about to end."""
         if self not in _jobs:
             return
         _jobs.remove(self)
         try:
+            self._checkpoints.before_leave(is_exiting)
             self._signals.wait(self._native.leave)
         finally:
             self._signals.restore()
@@ -407,4 +415,4 @@ def _leave_all() -> None:
         if hasattr(sys, "last_value") and not job._signals.is_terminated:
             job._native.close()  # the program has failed, and the others need not wait
         else:
-            job.close()
+            job._close(is_exiting=True)

@@ -21,6 +21,9 @@ from .._replicas import are_equal, local
 from .._wrappers import parameters_of
 from .warm_up import WarmUp
 
+# With these words in a spec, the members' weights still differ after a sync round.
+_PARTIAL_ROUNDS = "delay", "fragments", "streaming", "easgd"
+
 
 class ElasticSync:
     """What sync() returns in an elastic job, whose members (model replicas) may join and leave."""
@@ -70,6 +73,14 @@ class ElasticSync:
         self._shared = steps.state.method_state["sync()"] = _SharedState(self._library, method)
         self._shared.complete = lambda: self._run_round(self._library.average)
         self._shared.waiting_gradients = self._waiting_gradients
+        self._shared.has_local_steps = self._has_local_steps
+        self._averaged_step = 0  # the job's last step after which all members had the same weights
+        self._has_whole_rounds = not any(one in method for one in _PARTIAL_ROUNDS)
+
+    def _has_local_steps(self) -> bool:
+        """Returns whether the members may have made steps that the others' weights lack."""
+        step = self._steps.state.progress.step
+        return not self._needs_gradients() and step != self._averaged_step
 
     def _needs_gradients(self) -> bool:
         """Returns whether the next step averages gradients, as in a warm-up or under "bsp"."""
@@ -107,6 +118,7 @@ class ElasticSync:
         steps.native.wait_for_all()
         if self._run_round(self._library.average):
             self._average_buffers()
+            self._averaged_step = steps.state.progress.step
         elif not steps.is_in_batch:
             raise RuntimeError("average() failed: the elastic job has continued without this rank")
 
@@ -216,6 +228,8 @@ class ElasticSync:
             self._counters["meetings"] = self._library.statistics()["meetings"]
         else:
             self._library.after_update()
+        if is_warming_up or (needs_parameters and self._has_whole_rounds):
+            self._averaged_step = self._steps.state.progress.step
 
     def _end_warm_up(self) -> None:
         """Ends the initial steps that average gradients, and starts the sync method. Collective.
@@ -363,6 +377,7 @@ class _SharedState:
         # It completes a round in flight and averages the weights, and returns whether that counted.
         self.complete: Callable[[], bool] = bool
         self.waiting_gradients: Callable[[], dict[str, torch.Tensor]] = dict  # of this member
+        self.has_local_steps: Callable[[], bool] = bool  # which only their own member has
 
     @property
     def has_delay(self) -> bool:
