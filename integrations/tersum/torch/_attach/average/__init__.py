@@ -28,12 +28,13 @@ from ..._replicas import is_spread, local, sample
 from ..._sync.rounds import is_async
 from . import contents
 from .copies import Copies
-from .replicas import RANGE, Replicas
+from .first import First
+from .others import Other
+from .replicas import FAILURES, Replicas
 from .weights import Packed, Weights, groups_of
 
 # These pickle weights to send them, or write what has been averaged before.
 _NO_CHECKPOINTS = ("torch.distributed.distributed_c10d", "torch.distributed.checkpoint")
-_FAILURES = Missing, MemoryError, RuntimeError, ValueError
 _SAMPLE = 64  # elements that tell whether the program has swapped weights between two writes
 
 
@@ -56,13 +57,13 @@ class WrittenAverage:
         self._model, self.weights = weakref.ref(sync.model), Weights()
         parameters = list(sync.model.parameters())
         groups: set[Any] = {sync.group, dist.group.WORLD, *groups_of(parameters)}
-        options = self.weights, not is_async(sync.method), {one.group_name for one in groups}
-        self._replicas = {False: Replicas(sync.group, *options)}  # by is_whole
+        options = not is_async(sync.method), {one.group_name for one in groups}
+        self._replicas = {False: self._connect(sync.group, *options)}  # by is_whole
         sizes = {one.device_mesh.size() for one in parameters if is_spread(one)}
         if sizes == {dist.get_world_size()}:
-            self._replicas[True] = Replicas(dist.group.WORLD, *options)  # type: ignore[arg-type]
+            self._replicas[True] = self._connect(dist.group.WORLD, *options)
             self._replicas[True].is_whole = True
-        self._copies, self._numbers = Copies(sync.model, self.weights), 0
+        self._copies = Copies(sync.model, self.weights)
         self._kept: list[_Kept] = []  # the newest first
         self._lock, self._is_busy, self._thread = threading.RLock(), False, 0
         # The last write's moment, and by (number, is_whole) its samples and its average.
@@ -73,24 +74,29 @@ class WrittenAverage:
         for patch, listener in listeners.items():
             if patch.can_be_imported:
                 patch.add_method(listener)
-        self._has_ended = False  # The other ranks have been released, so `_known` stays.
         release_at_end(self, self._replicas[max(self._replicas)].all_gather)
+
+    def _connect(self, group: Any, has_gate: bool, counted: set[str]) -> Replicas:
+        """Returns this rank's Replicas of a group, to be closed with this object. Collective."""
+        replicas = (Other if group.rank() else First)(group, self.weights, has_gate, counted)
+        weakref.finalize(self, replicas.close).atexit = False
+        return replicas
 
     # ---- the steps ----
 
     def before_forward(self) -> None:
         """Notes that this rank has begun a step."""
         self._keep()
-        self.weights.has_run_forward = True
         for replicas in self._replicas.values():
             replicas.before_forward()
 
     def before_step(self) -> None:
-        """Blocks while rank 0 may still want the weights of the last step."""
+        """Blocks while another rank may still want the weights of the last step."""
         self._keep()
         self.weights.is_in_step, self._known, self._thread = True, {}, threading.get_ident()
         for replicas in self._replicas.values():
             replicas.before_step()
+        self.weights.is_updating = True
 
     def before_average(self) -> None:
         """Notes that all ranks will have the same weights until their next step."""
@@ -113,11 +119,11 @@ class WrittenAverage:
                 for replicas in self._replicas.values():
                     replicas.drop(one.number)
             if copies:
-                self._numbers = self._numbers % (RANGE - 1) + 1
-                with contextlib.suppress(*_FAILURES):
-                    self._kept.insert(0, _Kept(self._numbers, self.weights.keep(), copies))
+                with contextlib.suppress(*FAILURES):
+                    number = self.weights.number
+                    self._kept.insert(0, _Kept(number, self.weights.keep(number), copies))
                     for replicas in self._replicas.values():
-                        replicas.keep(self._numbers)
+                        replicas.keep(number)
 
     def _finder(self, model: Any, order: list[_Kept]) -> contents.Finder:
         """Returns what recognizes the weights of these steps."""
@@ -140,10 +146,8 @@ class WrittenAverage:
     def fetch_last(self) -> None:
         """On rank 0, fetches and keeps the averages for any later write."""
         with contextlib.suppress(Missing), torch.no_grad(), self._turn():
-            for kept in [*self._kept, *[_PRESENT] * (not self.weights.are_equal)]:
-                for is_whole in self._replicas:
-                    self._average(kept, is_whole, [], is_collective=False)
-        self._has_ended = True
+            for replicas in self._replicas.values():
+                replicas.fetch_last()
 
     # ---- a write ----
 
@@ -159,7 +163,7 @@ class WrittenAverage:
                     with self._turn():
                         average = self._average(kept, is_whole, found, is_collective)
                     result |= contents.replacements(found, average)
-        except _FAILURES as error:
+        except FAILURES as error:
             self._warn(error)
             return {}
         if isinstance(written, torch.TypedStorage):
@@ -202,7 +206,7 @@ class WrittenAverage:
         if is_whole not in self._replicas:
             raise Missing("the model's mesh lacks its replicas: pass that of HSDP to fully_shard()")
         replicas = self._replicas[is_whole]
-        if not self._has_ended and self._moment != (moment := replicas.moment()):
+        if self._moment != (moment := replicas.moment()):
             self._moment, self._known = moment, {}
         own = kept.weights.values if kept.weights else {p: p for p in self.weights.parameters}
         samples, average = self._known.get((kept.number, is_whole), ({}, {}))
@@ -212,7 +216,7 @@ class WrittenAverage:
             try:
                 packed = replicas.average(kept.number, kept.weights, is_collective)
                 average = packed.values if packed else {}
-            except _FAILURES as error:
+            except FAILURES as error:
                 self._warn(error)
             self._known[kept.number, is_whole] = samples, average
         return average
@@ -255,9 +259,8 @@ class WrittenAverage:
         try:
             return contents.replaced(state, self._replacements(state, is_collective))
         finally:
-            with contextlib.suppress(Missing), self._turn():
-                for replicas in self._replicas.values() if is_collective else ():
-                    replicas.end_collective_save()
+            for replicas in self._replicas.values() if is_collective else ():
+                replicas.end_collective_save()
 
 
 def _is_save_of_all_ranks() -> bool:

@@ -32,11 +32,6 @@ class Gate:
                 broadcast = self._communicator.broadcast
                 self._pending.append(broadcast(self._signal, 0, async_op=True, timeout=NO_TIMEOUT))
 
-    def is_open(self) -> bool:
-        """Returns whether rank 0 has begun the next step. Call it on the other ranks."""
-        self.begin()
-        return all(one.done for one in self._pending)
-
     def wait(self, patience: float) -> None:
         """Blocks until rank 0 has begun this step, unless it stays away, or still does so."""
         self.begin()

@@ -13,10 +13,20 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .... import _devices
-from ..._replicas import is_spread, local
+from ..._replicas import is_spread
 from ..._sync import watch
 
 _ALIGNMENT = 16  # bytes
+
+
+def own_shard(parameter: Any) -> Tensor:
+    """Returns this rank's values of a parameter, without a copy and without an operator of DTensor.
+
+    A child crashes if it is forked while another thread lives that has run such an operator.
+    """
+    with torch.no_grad():
+        shard: Tensor = parameter.to_local() if is_spread(parameter) else parameter
+    return shard.detach()
 
 
 def shard_of(whole: Tensor, parameter: Any, rank: int) -> Tensor:
@@ -50,7 +60,8 @@ class Packed:
         if len(self.data) != end:
             raise ValueError("another rank trains other parameters")
         self.values = {p: self.data[part].view(p.dtype).view(shape) for p, shape, part in places}
-        self.is_as_trained = True  # The program has not changed these weights since its last step.
+        # The program has not changed these weights since its last step. Inside a step it is None.
+        self.is_as_trained: bool | None = True
 
 
 class Weights:
@@ -60,7 +71,7 @@ class Weights:
         self.parameters: list[Tensor] = []
         self.named: dict[str, Tensor] = {}  # FSDP hides them while it has gathered a module.
         self.steps, self.is_in_step = 0, False
-        self.has_run_forward = False  # since the last step
+        self.is_updating = False  # It is in the step, and waits for no write any more.
         self.are_equal = True  # on all ranks, for certain
         self._samples: dict[Tensor, Tensor] = {}
         self._events: dict[torch.device, Any] = {}  # After these, the GPUs have the weights.
@@ -74,7 +85,7 @@ class Weights:
         self.are_equal = all(part.has_just_averaged for part in parts)
         self._samples = samples
         self.follow_streams()
-        self.is_in_step, self.has_run_forward, self.steps = False, False, self.steps + 1
+        self.steps, self.is_in_step, self.is_updating = self.steps + 1, False, False
 
     def follow_streams(self) -> None:
         """Makes read() wait for what this thread has queued on the GPUs so far."""
@@ -83,31 +94,41 @@ class Weights:
 
     def are_as_trained(self) -> bool:
         """Returns whether the weights are as the last step left them, by the current stream."""
-        return all(watch.has_sample(one, self._samples[one]) for one in self.parameters)
+        return self.is_updating or all(
+            watch.has_sample(one, self._samples[one]) for one in self.parameters
+        )
 
     def read(self) -> Packed:
         """Returns a copy of this rank's weights, or of its shards. Any thread may call it.
 
         It avoids the program's streams and the copy engines, which may wait for another rank.
         """
-        parameters, streams = self.parameters, {}
+        parameters, streams, steps = self.parameters, {}, self.steps
         for device, event in self._events.items():
             streams[device] = self._stream(device)
             streams[device].wait_event(event)
-        shards = [local(one).detach() for one in parameters]
+        shards = list(map(own_shard, parameters))
         packed = Packed(parameters, (one.shape for one in shards))
         for (parameter, copy), shard in zip(packed.values.items(), shards):
             sample, stream = self._samples[parameter], streams.get(shard.device)
             known = torch.empty_like(sample, device="cpu")
             _devices.copy_to_host(copy, shard, stream)
             _devices.copy_to_host(known, sample, stream)
-            packed.is_as_trained &= watch.has_sample(copy, known)
+            packed.is_as_trained = packed.is_as_trained and watch.has_sample(copy, known)
+        if self.is_updating or self.steps != steps:  # The samples are of another step.
+            packed.is_as_trained = None
         return packed
 
-    def keep(self) -> Packed:
-        """Returns read(), or the same result as before in this step if that is still alive."""
-        steps = self.steps
-        kept = self._kept[steps] = self._kept.get(steps) or self.read()
+    @property
+    def number(self) -> int:
+        """What all ranks call the copies that are made after this step. It is never 0."""
+        return self.steps + 1
+
+    def keep(self, number: int) -> Packed:
+        """Returns read(), or its result of the step with this `number` if that is still alive."""
+        kept = self._kept.get(number) or self.read()
+        if number == self.number:
+            self._kept[number] = kept
         return kept
 
     def choose_gpu(self) -> None:
