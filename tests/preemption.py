@@ -32,6 +32,7 @@ from rank_processes import preload, run_ranks  # noqa: E402
 PROGRAM = PROGRAMS / "preempted.py"
 LACKS, RESUMES_WITHOUT = "this checkpoint lacks", ("resumes without", "has no residuals")
 OF_OTHER_RANKS = f"{LACKS} the residuals of the other ranks"  # Their own files have them.
+TORN = "half updated", "a rank skips steps", "in different steps"  # as in plain PyTorch
 MOST_DELAY = 5.0  # seconds
 
 
@@ -142,7 +143,7 @@ def interrupt(job, folder, timeout=100):
 
 
 def check(job, folder):
-    """Interrupts and resumes a job. Without a warning, it must end like an undisturbed one."""
+    """Interrupts and resumes a job. From whole weights, it must end like an undisturbed one."""
     seconds, said, is_good = interrupt(job, folder)
     assert is_good, said
     resume = dataclasses.replace(job.setup(), saver=job.saver, resumes=True)
@@ -152,7 +153,9 @@ def check(job, folder):
     assert has_state or "tersum: the run resumes" not in output, said + output
     lacks = said.count(LACKS) - said.count(OF_OTHER_RANKS) * (job.saver == "each")
     assert not (has_residuals and lacks), said + output
-    if has_residuals and "a rank skips steps" not in output:
+    has_no_hook = job.kind.startswith("zero") and job.entry == "launcher" and job.saver != "engine"
+    assert has_residuals or not has_state or has_no_hook or job.saver == "rank 0", said + output
+    if has_residuals and not any(words in said + output for words in TORN):
         assert hashes(results) == hashes(undisturbed(job.setup())), said + output
     return Outcome(seconds, has_residuals)
 

@@ -209,6 +209,10 @@ TERSUM_API int tersum_checkpoint_residuals(tersum_checkpoint_t* checkpoint,
 /** Frees the view; NULL is allowed. */
 TERSUM_API int tersum_checkpoint_destroy(tersum_checkpoint_t* checkpoint);
 
+/** Changes the checkpoint data[bytes] so that it loads at `step`, and with its residuals alone. It is
+ * for ranks that have saved in different steps: all of them do it. Formats 1 and 2 are refused. */
+TERSUM_API int tersum_checkpoint_move_to_step(void* data, size_t bytes, uint64_t step);
+
 /** This rank's residuals become residuals[count], and those of other gradients zero. Compressors
  * without error feedback take none. Otherwise as tersum_exchange_load(); the step's number stays. */
 TERSUM_API int tersum_exchange_set_residuals(tersum_exchange_t* exchange,
@@ -218,7 +222,8 @@ TERSUM_API int tersum_exchange_set_residuals(tersum_exchange_t* exchange,
 TERSUM_API int tersum_exchange_commit_without(tersum_exchange_t* exchange, const size_t* gradients,
                                               size_t count);
 
-/** As tersum_exchange_save() before the current step. It neither waits for it nor ends it. */
+/** As tersum_exchange_save() before the current step, or at the mark if tersum_exchange_keep_copy()
+ * has made a copy. It neither waits for that step nor ends it. */
 TERSUM_API int tersum_exchange_save_committed(const tersum_exchange_t* exchange, void* buffer,
                                               size_t capacity, size_t* bytes);
 

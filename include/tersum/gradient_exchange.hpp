@@ -142,7 +142,7 @@ class GradientExchange {
   /// The compressors' states and the step number of this rank, for a checkpoint. Call it between
   /// steps.
   std::vector<std::byte> save() const;
-  /// As save() before the current step. It neither waits for that step nor ends it.
+  /// As save() before the current step, or the copy of keep_copy(). It leaves that step alone.
   std::vector<std::byte> save_committed() const;
   /// Copies the last committed velocity of a gradient whose momentum is undone to `values` in host
   /// memory, in the gradient's dtype. It is equal on all ranks, and no part of save().

@@ -306,6 +306,7 @@ _FUNCTIONS = """
     checkpoint_get_info    pointer pointer
     checkpoint_residuals   pointer pointer pointer
     checkpoint_destroy     pointer
+    checkpoint_move_to_step pointer size uint64
     named_create           pointer pointer
     named_start            pointer pointer pointer
     named_start_on_gpu     pointer pointer pointer pointer

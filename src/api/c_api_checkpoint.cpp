@@ -3,6 +3,7 @@
 #include <vector>
 
 #include "src/api/c_api.hpp"
+#include "src/exchange/checkpoints/edits.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
 #include "src/planner/current_exchange.hpp"
 
@@ -59,6 +60,13 @@ int tersum_checkpoint_residuals(tersum_checkpoint_t* checkpoint,
 int tersum_checkpoint_destroy(tersum_checkpoint_t* checkpoint) {
   delete checkpoint;
   return TERSUM_OK;
+}
+
+int tersum_checkpoint_move_to_step(void* data, size_t bytes, uint64_t step) {
+  return guarded([&] {
+    std::byte& first = required(static_cast<std::byte*>(data), "data");
+    tersum::checkpoint::move_to_step({&first, bytes}, step);
+  });
 }
 
 int tersum_exchange_set_residuals(tersum_exchange_t* exchange, const tersum_residual_t* residuals,

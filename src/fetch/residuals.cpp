@@ -4,6 +4,7 @@
 #include <cstring>
 #include <thread>
 
+#include "src/exchange/checkpoints/edits.hpp"
 #include "src/exchange/checkpoints/merged.hpp"
 #include "src/session/host.hpp"
 
@@ -21,12 +22,23 @@ bool fits_memory(std::size_t bytes) {
   return bytes <= kSurelyFree || bytes <= free_memory() / 5 * 4;
 }
 
+void require_memory(std::size_t bytes) {
+  if (!fits_memory(bytes))
+    throw Error(Code::OutOfMemory, "the host lacks the memory for a copy of the residuals");
+}
+
 }  // namespace
+
+Bytes EarlierState::at_scale(const ExchangePlan& plan, double scale) const {
+  require_memory(saved.size());
+  Bytes copy = saved;
+  checkpoint::rescale(copy, plan, scale / moment.scale);
+  return copy;
+}
 
 Bytes saved_at(ExchangeState& exchange, const Moment& moment,
                const std::function<bool()>& is_wanted) {
-  if (!fits_memory(exchange.saved_bytes()))
-    throw Error(Code::OutOfMemory, "the host lacks the memory for a copy of the residuals");
+  require_memory(exchange.saved_bytes());
   for (; is_wanted(); std::this_thread::sleep_for(kPoll))
     if (auto saved = exchange.save_at(moment)) return std::move(*saved);
   throw Error(Code::Aborted, "it has not ended that step");
@@ -42,6 +54,20 @@ class Residuals::Source {
     const std::lock_guard lock(mutex_);
     return exchange_ ? exchange_->now() : last_;
   }
+  void keep(std::shared_ptr<const EarlierState> earlier) {
+    const std::lock_guard lock(mutex_);
+    earlier_.swap(earlier);
+  }
+  /// As saved_at(). A state is kept before the exchange leaves it, so one of the two has it.
+  Bytes saved(const Moment& moment, const std::function<bool()>& is_wanted) const try {
+    return saved_at(*now(), moment, is_wanted);
+  } catch (const Error&) {
+    std::unique_lock lock(mutex_);
+    const auto earlier = earlier_;
+    lock.unlock();
+    if (!earlier || earlier->moment.commits != moment.commits) throw;
+    return earlier->at_scale(now()->plan(), moment.scale);
+  }
   /// Lets go of the exchange, so that its last handle ends what is pending.
   void keep_only_states() {
     const std::lock_guard lock(mutex_);
@@ -53,6 +79,7 @@ class Residuals::Source {
   mutable std::mutex mutex_;
   std::shared_ptr<CurrentExchange> exchange_;
   std::shared_ptr<ExchangeState> last_;
+  std::shared_ptr<const EarlierState> earlier_;
 };
 
 Residuals::Residuals(const std::shared_ptr<CurrentExchange>& exchange)
@@ -76,7 +103,7 @@ void Residuals::open(bool waits_for_commit) {
     const auto exchange = source->now();
     while (waits_for_commit && exchange->moment().commits < moment.commits && is_wanted())
       std::this_thread::sleep_for(kPoll);
-    return saved_at(*exchange, moment, is_wanted);
+    return source->saved(moment, is_wanted);
   };
   fetcher_ = Fetcher::open(communicator, read);
 }
@@ -91,16 +118,22 @@ void Residuals::close(std::chrono::milliseconds linger) noexcept {
   if (fetcher_) fetcher_->close(linger);
 }
 
-States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines) {
+void Residuals::keep(std::shared_ptr<const EarlierState> earlier) {
+  source_->keep(std::move(earlier));
+}
+
+States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines,
+                        const EarlierState* earlier) {
   if (!(factor > 0) || !std::isfinite(factor))
     throw Error(Code::InvalidArgument, "fetch: the factor must be positive");
   const auto exchange = source_->now();
   exchange->require_usable();
   runtime::Engine::require_may_block("fetch");
-  Moment moment = exchange->moment();
+  Moment moment = earlier != nullptr ? earlier->moment : exchange->moment();
   moment.scale *= factor;
   States states;
-  states.saved.push_back(saved_at(*exchange, moment, [] { return true; }));
+  states.saved.push_back(earlier != nullptr ? earlier->at_scale(exchange->plan(), moment.scale)
+                                            : saved_at(*exchange, moment, [] { return true; }));
   if (!fetcher_ || fetcher_->rank() != 0) return states;
 
   const int ranks = fetcher_->size();

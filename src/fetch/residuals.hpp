@@ -17,6 +17,15 @@ using States = SavedStates;
 Bytes saved_at(ExchangeState& exchange, const ExchangeState::Moment& moment,
                const std::function<bool()>& is_wanted);
 
+/// A state that its exchange has left behind.
+struct EarlierState {
+  ExchangeState::Moment moment;
+  Bytes saved;
+
+  /// Returns a copy as it would be if `moment` had this `scale`.
+  Bytes at_scale(const ExchangePlan& plan, double scale) const;
+};
+
 /// Lets rank 0 fetch the compressors' states of one exchange. That needs nothing of the other
 /// ranks' programs, and no call in a step.
 class Residuals {
@@ -31,8 +40,11 @@ class Residuals {
   Residuals(const Residuals&) = delete;
   Residuals& operator=(const Residuals&) = delete;
 
-  /// As tersum_exchange_fetch() describes it.
-  States fetch(bool is_exact, double factor, const Deadlines& deadlines);
+  /// Answers with `earlier` if rank 0 asks for its moment, until the next call. It may be null.
+  void keep(std::shared_ptr<const EarlierState> earlier);
+  /// As tersum_exchange_fetch() describes it. `earlier`: to fetch all ranks' states of that moment.
+  States fetch(bool is_exact, double factor, const Deadlines& deadlines,
+               const EarlierState* earlier = nullptr);
   /// As Fetcher::close().
   void close(std::chrono::milliseconds linger) noexcept;
 

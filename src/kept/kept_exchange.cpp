@@ -131,9 +131,25 @@ bool KeptExchange::is_open() const {
 
 void KeptExchange::copy_before_commit() {
   if (!keeps_copy_ || unapplied_ != 1 || !is_open()) return;
-  Copy copy{.states = {save_committed()}, .velocities = usable()->velocities().save()};
+  try {
+    set_marked({.state = std::make_shared<tersum::fetch::EarlierState>(usable()->moment(),
+                                                                       save_committed()),
+                .velocities = usable()->velocities().save()});
+  } catch (const Error& error) {  // Most loops never need the copy, and progress() says it lacks.
+    if (error.code() != Code::OutOfMemory) throw;
+  }
+}
+
+void KeptExchange::set_marked(Marked marked) {
+  if (offered_) offered_->keep(marked.state);
   const std::lock_guard lock(mutex_);
-  marked_ = std::move(copy);
+  std::swap(marked_, marked);
+}
+
+std::pair<std::shared_ptr<const tersum::fetch::EarlierState>, double> KeptExchange::marked_state()
+    const {
+  const std::lock_guard lock(mutex_);
+  return {marked_.state, marked_.factor};
 }
 
 void KeptExchange::commit() {
@@ -157,18 +173,17 @@ void KeptExchange::rollback() {
 void KeptExchange::mark() {
   unapplied_ = 0;
   counted_step_ = kNoStep;
-  const std::lock_guard lock(mutex_);
-  marked_ = {};
+  set_marked({});
 }
 
 void KeptExchange::load_copy() {
-  const Copy copy = std::exchange(marked_, {});
-  if (copy.states.empty())
+  const Marked copy = marked_;
+  if (!copy.state)
     throw Error(Code::InvalidState,
                 "load_copy: there is no copy; call keep_copy() before the steps");
   mark();
   commit();
-  const std::span<const std::byte> view(copy.states.front());
+  const std::span<const std::byte> view(copy.state->saved);
   replace_state({&view, 1}, ExchangeState::Source::Own);
   usable()->velocities().load(copy.velocities);
   if (copy.factor != 1) usable()->scale_residuals(copy.factor);
@@ -179,7 +194,7 @@ ExchangeProgress KeptExchange::progress() const {
   const std::lock_guard lock(mutex_);
   return {.unapplied = unapplied_,
           .is_open = is_step_open,
-          .has_copy = !marked_.states.empty(),
+          .has_copy = marked_.state != nullptr,
           .was_used = was_used_ || !kept_.states.empty()};
 }
 
@@ -197,6 +212,8 @@ KeptExchange::Bytes KeptExchange::save() const {
 KeptExchange::Bytes KeptExchange::save_committed() const {
   const auto state = usable();
   runtime::Engine::require_may_block("save_committed");
+  if (const auto [earlier, factor] = marked_state(); earlier)
+    return earlier->at_scale(state->plan(), earlier->moment.scale * factor);
   return tersum::fetch::saved_at(*state, state->moment(), [] { return true; });
 }
 
@@ -317,7 +334,10 @@ void KeptExchange::offer_state() {
 SavedStates KeptExchange::fetch(const FetchOptions& options) const {
   if (!offered_)
     throw Error(Code::InvalidState, "fetch: call offer_state() of the exchange on all ranks first");
-  return offered_->fetch(options.is_exact, options.factor, {options.silence, options.total});
+  const tersum::fetch::Deadlines deadlines{options.silence, options.total};
+  if (const auto [earlier, factor] = marked_state(); earlier && has_values_)
+    return offered_->fetch(options.is_exact, options.factor * factor, deadlines, earlier.get());
+  return offered_->fetch(options.is_exact, options.factor, deadlines);
 }
 
 void KeptExchange::withdraw_state(std::chrono::milliseconds linger) {

@@ -7,6 +7,7 @@
 #include <mutex>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "src/exchange/states/dropping.hpp"
@@ -76,7 +77,17 @@ class KeptExchange {
     bool is_read = false;  ///< The program has given the states, and no earlier plan.
   };
 
+  /// The state at mark(), once the exchange has left it.
+  struct Marked {
+    std::shared_ptr<const tersum::fetch::EarlierState> state = {};  ///< null without a copy
+    runtime::Velocities::Saved velocities = {};
+    double factor = 1;  ///< by which the exchange has been rescaled since
+  };
+
   bool is_open() const;
+  void set_marked(Marked marked);
+  /// Returns the state of `marked_` and its factor.
+  std::pair<std::shared_ptr<const tersum::fetch::EarlierState>, double> marked_state() const;
   void copy_before_commit();
   /// Loads states without any effect on what is kept. It marks the result.
   void replace_state(Views saved, ExchangeState::Source source, bool is_read = false);
@@ -98,7 +109,7 @@ class KeptExchange {
   bool has_dropped_state_ = false;
   Owed owed_;
 
-  Copy marked_;  ///< without states unless there is a copy
+  Marked marked_;
   std::atomic<bool> keeps_copy_ = false, was_used_ = false;
   std::atomic<bool> has_values_ =
       false;  ///< a gradient has been submitted since the last step ended

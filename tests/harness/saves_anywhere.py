@@ -14,7 +14,7 @@ from torch import nn
 
 SPEC, SIZE, UPDATES = "topk:ratio=0.25+ef", 2048, 8
 # b: a pass, n: one that stays local, x: one that is cleared, z: a clearing, s: the step.
-BEGINNINGS = "", "", "n", "b", "xz"
+BEGINNINGS = "", "", "n", "b", "bb", "xz", "xxz"
 
 
 class Vector(nn.Module):
@@ -84,7 +84,6 @@ class Loop:
         self.draw = random.Random(seed)
         self.letters = "".join(self.draw.choice(front.beginnings) + "bsz" for _ in range(UPDATES))
         self.owed = torch.zeros(2, SIZE)  # what the applied updates have not delivered yet
-        self.unapplied = 0  # the exchanged passes that have begun since the last step or clearing
         self.saves = []
 
     def pause(self):
@@ -93,12 +92,11 @@ class Loop:
             file = io.BytesIO()
             if self.rank.rank in self.front.savers:
                 way(lambda: torch.save(self.front.optimizer.state_dict(), file))
-            self.saves.append((file.getvalue() or None, self.owed, self.unapplied > 1))
+            self.saves.append((file.getvalue() or None, self.owed))
 
-    def backward(self, number, is_exchanged):
+    def backward(self, number):
         loss = self.front.model(gradient(number, self.rank.rank), self.pause)
         self.pause()
-        self.unapplied += is_exchanged
         loss.backward()
 
     def run(self):
@@ -106,14 +104,13 @@ class Loop:
         for number, letter in enumerate(self.letters):
             if letter in "bnx":
                 with front.local_pass() if letter == "n" else contextlib.nullcontext():
-                    self.backward(number, letter != "n")
+                    self.backward(number)
                 total += sum(gradient(number, one) for one in ranks) / len(ranks) * (letter != "x")
             elif letter == "s":
                 front.optimizer.step()
-                self.owed, self.unapplied = total + front.weights(), 0
+                self.owed = total + front.weights()
             else:
                 front.optimizer.zero_grad()
-                self.unapplied = 0
             self.pause()
         weights = front.weights()
         front.close()
@@ -132,12 +129,10 @@ def delivered_after_resume(front, file):
 
 
 def check(rank, make, seed, chance=0.2):
-    """Checks one loop of the FrontEnd that make() returns. Returns the number of inexact saves."""
+    """Checks one loop of the FrontEnd that make() returns."""
     right = Loop(make(), rank, seed, chance=0).run()
     loop = Loop(make(), rank, seed, chance)
     assert torch.equal(loop.run(), right), loop.letters
-    exact = [(file, owed) for file, owed, is_inexact in loop.saves if not is_inexact]
-    assert sum(bool(owed.any()) for _, owed in exact) > 2
-    for file, owed in exact:
+    assert sum(bool(owed.any()) for _, owed in loop.saves) > 2
+    for file, owed in loop.saves:
         torch.testing.assert_close(delivered_after_resume(make(), file), owed, rtol=0, atol=1e-4)
-    return len(loop.saves) - len(exact)

@@ -41,7 +41,7 @@ TERSUM_API int tersum_exchange_offer_state(tersum_exchange_t* exchange);
 
 /** Returns what this rank should write to a checkpoint. It needs
  * tersum_exchange_offer_state(), and is not collective. The states are those of this rank's last
- * commit, so a step that is still open is left out.
+ * commit, so an open step is left out. So are the steps that tersum_exchange_load_copy() would undo then.
  *
  * The first state is this rank's own, as tersum_exchange_save() gives it. On rank 0 there follow
  * those of the other ranks. With three ranks or more, one merged state of all ranks replaces these

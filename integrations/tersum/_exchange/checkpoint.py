@@ -66,6 +66,15 @@ def about(saved: Saved) -> About:
     return About(info.rank, info.ranks, info.step, bool(info.sums), bool(info.has_state))
 
 
+def move_to_step(saved: Saved, step: int) -> None:
+    """Changes a saved gradient exchange in place, so that it loads at `step`, with residuals alone.
+
+    Raises InvalidArgument if the bytes are not intact, or are of format 1 or 2.
+    """
+    data = view(saved, "a saved exchange")
+    call("checkpoint_move_to_step", data.pointer, data.count, step)
+
+
 def residuals_in(saved: Saved) -> dict[str, bytearray]:
     """Returns copies of the residuals in a saved gradient exchange, as fp32 bytes by gradient name.
 

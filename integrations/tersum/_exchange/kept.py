@@ -35,6 +35,11 @@ from .sizes import Slices, slices_of
 
 __all__ = ["KeptExchange", "Options", "Planned"]
 
+LACKS_MARK = (
+    "tersum: the host had no memory to keep the residuals of the last optimizer step, so this "
+    "checkpoint has those of later backward passes. Save right after an optimizer step"
+)
+
 
 class KeptExchange:
     """A compressed reduction of a list of gradients (its plan) that keeps state across plans.
@@ -299,6 +304,11 @@ class KeptExchange:
         """Whether load_copy() is possible."""
         return bool(self._progress().has_copy)
 
+    @property
+    def lacks_mark(self) -> bool:
+        """Whether several steps have followed mark(), and there is no copy of the state there."""
+        return self.unapplied > 1 and not self.has_copy
+
     def load_copy(self) -> None:
         """Returns to the state at mark(). It may be collective, as load() is."""
         call("exchange_load_copy", self._handle)
@@ -380,7 +390,7 @@ class KeptExchange:
         return self._saved_by("exchange_save")
 
     def save_committed(self) -> bytearray:
-        """Returns the state from before the current step, which it neither waits for nor ends."""
+        """Returns the copy, or else the state before the current step. That step stays open."""
         return self._saved_by("exchange_save_committed")
 
     def with_velocity(self) -> dict[str, Planned]:

@@ -11,6 +11,7 @@
 #include "compressors/state/step_buffers.hpp"
 #include "src/exchange/checkpoints/checkpoint_format.hpp"
 #include "src/exchange/checkpoints/common_state.hpp"
+#include "src/exchange/checkpoints/edits.hpp"
 #include "src/exchange/checkpoints/host_residuals.hpp"
 #include "src/exchange/checkpoints/saved_names.hpp"
 #include "src/exchange/checkpoints/scalable_state.hpp"
@@ -27,25 +28,17 @@ using checkpoint::Kind;
 using checkpoint::refuse;
 using checkpoint::Remembered;
 using checkpoint::Saved;
+using checkpoint::scaled;
 using compressors::SavedBuffers;
 
 SavedBuffers copy_of(View bytes) {
   return SavedBuffers(Bytes(bytes.begin(), bytes.end()));
 }
 
-/// What `state` would save after its arrays were multiplied by `factor`.
-Bytes scaled(const CompressorState& state, double factor) {
-  SavedBuffers saved(state.save());
-  for (std::size_t a = 0; a < saved.arrays(); ++a)
-    compressors::kernels::multiply(saved.array(a).data(), static_cast<float>(factor),
-                                   saved.array(a).data(), saved.count());
-  return std::move(saved).bytes();
-}
-
 void scale_state(CompressorState& state, double factor) {
   auto* const scalable = dynamic_cast<ScalableState*>(&state);
   if (scalable == nullptr || !scalable->scale(static_cast<float>(factor)))
-    state.load(scaled(state, factor));
+    state.load(scaled(state.save(), factor));
 }
 
 /// What ranks owe of one gradient becomes one state, `into`. A rank's own residuals count as its
@@ -222,7 +215,7 @@ std::vector<std::byte> ExchangeState::saved_as(std::uint64_t step, double factor
     append(std::as_bytes(std::span(plan_->gradients[g].key)));
     const bool scales = factor != 1 && plan_->gradients[g].method->traits().keeps_gradients;
     for (const CompressorState* const one : {state, reducer})
-      append(one == nullptr ? Bytes() : scales ? scaled(*one, factor) : one->save());
+      append(one == nullptr ? Bytes() : scales ? scaled(one->save(), factor) : one->save());
     checkpoint::append_kind(bytes, kind_of(plan_->gradients[g]));
   }
   std::memcpy(bytes.data(), &header, sizeof(header));

@@ -9,9 +9,9 @@ pytestmark = pytest.mark.soak
 
 @pytest.mark.parametrize("kind", ["zero1", "zero2", "zero3"])
 @pytest.mark.parametrize("trigger", ["loading", "gradients"])
-def test_save_checkpoint_in_a_handler_has_residuals_only_between_steps(tmp_path, kind, trigger):
+def test_save_checkpoint_in_a_handler_has_the_residuals(tmp_path, kind, trigger):
     job = Job(kind, saver="engine", trigger=trigger, reaches="itself")
-    assert check(job, tmp_path).has_residuals == (trigger == "loading")
+    assert check(job, tmp_path).has_residuals
 
 
 @pytest.mark.soak(long=True)

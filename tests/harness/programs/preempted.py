@@ -82,6 +82,8 @@ def file():
 
 
 def save():
+    if updating:
+        print("the weights may be half updated", flush=True)
     if job.saver == "engine":
         model.save_checkpoint(folder, "last")
     elif rank == 0 or job.saver != "rank 0":
@@ -107,7 +109,7 @@ def load():
     steps = torch.tensor(max((int(one.get("step", 0)) for one in inner.state.values()), default=0))
     own_steps = int(steps)
     dist.all_reduce(steps, dist.ReduceOp.MAX if job.sync else dist.ReduceOp.MIN)
-    if job.sync and own_steps < steps:
+    if own_steps != steps:
         print("a rank skips steps", flush=True)
     if job.sync and job.entry == "direct":
         return parts["tersum"].statistics()["steps"] or int(steps)
@@ -165,7 +167,9 @@ def hold_up(*_, **__):
 def train():
     x = torch.randn(8, 96, generator=torch.Generator().manual_seed(100 * step + rank))
     arrive("loading")
+    updating.extend([True] * job.overlap)
     output = model(x)
+    updating.clear()
     output.register_hook(lambda _: arrive("backward"))
     loss = (output - x).square().mean()
     arrive("forward")
@@ -173,16 +177,16 @@ def train():
         hold_up()
     model.backward(loss) if is_zero else loss.backward()
     arrive("gradients")
-    if is_zero:
-        model.step()
-    else:
-        optimizer.step()
+    updating.append(True)
+    (model if is_zero else optimizer).step()
+    updating.clear()
+    if not is_zero:
         optimizer.zero_grad()
 
 
 if job.trigger == "connecting" and rank == 1:
     sys.modules["tersum.torch._groups"].ExactCommunicator = hold_up
-measured, flags = {}, []
+measured, flags, updating = {}, [], []
 reasons_to_save = (Preempted, dist.DistError) if job.handler == "flags" else Preempted
 signal.signal(signal.SIGTERM, leave)
 try:

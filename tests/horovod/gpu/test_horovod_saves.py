@@ -43,9 +43,9 @@ class Horovod(FrontEnd):
 class Late(Loop):
     """Rank 0 saves after each pass, which the other rank begins earlier or later."""
 
-    def backward(self, number, is_exchanged):
+    def backward(self, number):
         time.sleep(0.05 * (self.rank.rank == number // 2 % 2))
-        super().backward(number, is_exchanged)
+        super().backward(number)
         self.chance = 1
         self.pause()
         self.chance = 0
@@ -85,7 +85,7 @@ def test_a_freed_optimizer_does_not_fail_a_backward_pass(job):
 def anywhere(rank, seed):
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "the checkpoint")
-        assert saves_anywhere.check(rank, Horovod, seed) == 0
+        saves_anywhere.check(rank, Horovod, seed)
         right = Loop(Horovod(), rank, seed=1, chance=0).run()
         assert torch.equal(Late(Horovod(), rank, seed=1, chance=0).run(), right)
     assert torch.equal(on_a_timer(rank), right)

@@ -7,6 +7,7 @@
 #include <thread>
 #include <vector>
 
+#include "src/exchange/checkpoints/edits.hpp"
 #include "src/exchange_support.hpp"
 #include "src/fetch/residuals.hpp"
 #include "src/hosts_support.hpp"
@@ -91,6 +92,50 @@ std::vector<Bytes> own_states(const std::vector<States>& all) {
   std::vector<Bytes> own;
   for (const States& one : all) own.push_back(one.saved[0]);
   return own;
+}
+
+TEST(Fetch, StepsSinceTheMarkAreLeftOutInThePresentScale) {
+  World world = make_hosts("ab");
+  std::vector<Bytes> wanted(2), fetched;
+  each_rank(2, [&](int rank) {
+    const auto r = static_cast<std::size_t>(rank);
+    const ExchangeOptions options = compressing("qint:bits=4,block=64+ef");
+    GradientExchange twin(world[r], kFetched, options), exchange(world[r], kFetched, options);
+    run_steps(twin, rank, 1);
+    twin.scale_residuals(4);
+    wanted[r] = twin.save();
+
+    exchange.offer_state();
+    run_steps(exchange, rank, 1);
+    exchange.mark();
+    exchange.keep_copy(true);
+    run_steps(exchange, rank, 2);
+    exchange.scale_residuals(4);
+    Tensors tensors = gradients_of(kFetched, rank, 2);
+    submit_all(exchange, tensors);
+    for (std::size_t g = 0; g < tensors.size(); ++g) exchange.wait(g);
+    EXPECT_EQ(exchange.save_committed(), wanted[r]);
+    if (rank == 0) fetched = exchange.fetch().saved;
+    world[r].barrier().wait();
+    exchange.commit();
+  });
+  EXPECT_EQ(fetched, wanted);
+}
+
+TEST(Fetch, StatesThatAreMovedToOneStepKeepTheirResiduals) {
+  for (const std::string hosts : {"ab", "aabb"}) {
+    ExchangeOptions options = compressing("qint:bits=4,block=64+ef");
+    options.residuals_by_host = true;
+    std::vector<States> files = fetched_on(hosts, options);
+    const std::vector<Bytes> before = own_states(files);
+    for (States& one : files) {
+      one.saved.resize(1);
+      checkpoint::move_to_step(one.saved[0], 7);
+    }
+    const std::vector<Bytes> after = resumed_on(hosts, options, files);
+    expect_same_rest(before, after);
+    for (const Bytes& one : after) EXPECT_EQ(tersum::Checkpoint(one).step(), 7u);
+  }
 }
 
 TEST(Fetch, RankZerosFileLosesNothingOfTheSum) {

@@ -1,10 +1,12 @@
 """What the adapters save for a model, and what they restore or say when they load it."""
 
+import contextlib
 import copy
 import logging.handlers
 import pickle
 import signal
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -135,23 +137,24 @@ def load_unsuitable(me, folder):
         checkpoints.save_file(residuals.attachment, folder)
         return checkpoints.gather(residuals.attachment)
 
-    assert [state["moment"] for state in in_handler(save)] == [1] * (2 - me.rank)
-    assert len(checkpoints.read_files(residuals.attachment, folder)) == 1
-    # The states do not belong together if only one rank has saved after a signal.
-    assert len(in_handler(save) if me.rank else save()) == me.rank
-    missing = warning(residuals, f"rank 1 finds no tersum_state_1.pt in {folder}")
-    assert checkpoints.read_files(residuals.attachment, folder) == [] and heard() == missing
-    # Rank 1 saves inside the optimizer's step, and must remove its older file.
+    assert len(in_handler(save)) == 2 - me.rank
+    # Rank 1 saves inside the optimizer's step.
     residuals.backward(1)
     gathered = []
     residuals.optimizer.register_step_pre_hook(
-        lambda *_: gathered.append(in_handler(save) if me.rank else save())
+        lambda *_: gathered.extend(in_handler(save) if me.rank else save())
     )
     residuals.optimizer.step()
-    assert gathered == [[]]
-    lack = "this checkpoint lacks the residuals of compression: a signal has interrupted"
-    assert [one[: len(lack)] for one in heard()] == [lack, lack] * me.rank
+    assert len(gathered) == 2 - me.rank
+    assert len(checkpoints.read_files(residuals.attachment, folder)) == 1 and not heard()
+    # Rank 1 cannot read its state, and must remove its older file.
+    failing = mock.patch.object(residuals.attachment, "save", return_value="no memory")
+    with failing if me.rank else contextlib.nullcontext():
+        assert save() == []
+    lack = "this checkpoint lacks the residuals of compression: no memory"
+    assert heard() == [lack, lack] * me.rank
     assert (folder / f"tersum_state_{me.rank}.pt").exists() == (me.rank == 0)
+    missing = warning(residuals, f"rank 1 finds no tersum_state_1.pt in {folder}")
     assert checkpoints.read_files(residuals.attachment, folder) == [] and heard() == missing
 
 
@@ -239,6 +242,9 @@ def fit(runs, steps, options, loaded=None, stage="fit"):
         optimizers=[run.optimizer for run in runs],
         state=SimpleNamespace(fn=stage),
         callbacks=["other"],
+        fit_loop=SimpleNamespace(epoch_loop=None),
+        global_step=0,
+        loggers=[],
     )
     for one in events, lightning.Events(Options.of()):
         one.join(trainer)

@@ -40,7 +40,8 @@ FOREIGN = {"my_velocities.x": 0, "my_exchanges.0.x": 0, "my_clipping_history": 0
 )
 def test_each_layout_has_the_ranks_in_order_the_velocities_and_the_history(saved):
     loaded = []
-    assert state.load(SimpleNamespace(load=lambda *given: loaded.extend(given)), saved) == "history"
+    source = SimpleNamespace(load=lambda *given: loaded.extend(given))
+    assert state.load(source, saved, []) == "history"
     assert loaded == [[PARTS[2], PARTS[10]], REST["velocities"]]
 
 

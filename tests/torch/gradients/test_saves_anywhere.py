@@ -2,8 +2,10 @@
 
 import contextlib
 import io
+import signal
 import threading
 import time
+from unittest import mock
 
 import pytest
 import saves_anywhere
@@ -12,10 +14,10 @@ import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
 from saves_anywhere import SPEC, FrontEnd, Loop, Net
+from tersum.torch._gradients.exchange import Exchange
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.nn.parallel import DistributedDataParallel
-
-INEXACT = "so a resume is not exact"
 
 
 class Ddp(FrontEnd):
@@ -59,10 +61,9 @@ class Fsdp2(Ddp):
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in (2, 3, 4))])
 @pytest.mark.parametrize("make", [Ddp, Fsdp2])
 def test_saves_at_random_places_change_no_bit_and_lose_no_gradient(make, seed, capfd):
-    inexact, _ = run_ranks(saves_anywhere.check, make, seed, backend="gloo", hosts="ab")
+    run_ranks(saves_anywhere.check, make, seed, backend="gloo", hosts="ab")
     said = capfd.readouterr().err
-    assert "lacks" not in said and "without" not in said
-    assert said.count(INEXACT) <= inexact * len(make.savers)
+    assert "lacks" not in said and "without" not in said and "no memory" not in said
 
 
 def saves_late(rank):
@@ -89,18 +90,119 @@ def test_ranks_that_run_ahead_keep_what_rank_0_needs_before_its_update():
     run_ranks(saves_late, backend="gloo", hosts="ab")
 
 
-def saves_between_exchanged_passes(rank):
-    front = Ddp()
-    for _ in range(2):
-        front.model(saves_anywhere.gradient(0, rank.rank), lambda: None).backward()
-    if rank.rank == 0:
-        torch.save(front.optimizer.state_dict(), io.BytesIO())
-    dist.barrier()
+def own_file(optimizer):
+    torch.save(optimizer.state_dict(), file := io.BytesIO())
+    return file.getvalue()
 
 
-def test_a_save_after_several_unapplied_passes_succeeds_and_says_that_it_is_inexact(capfd):
-    run_ranks(saves_between_exchanged_passes, backend="gloo", hosts="ab")
-    assert capfd.readouterr().err.count(INEXACT) == 1
+def resumes_with(make, file, owed):
+    delivered = saves_anywhere.delivered_after_resume(make(), file)
+    assert owed.any()
+    torch.testing.assert_close(delivered, owed, rtol=0, atol=1e-4)
+
+
+def saves_between_exchanged_passes(rank, make):
+    loop = Loop(front := make(), rank, seed=0, chance=0)
+    loop.letters, front.close = "bszbsz", lambda: None
+    loop.run()
+    files = []
+    for number in range(3):
+        loop.backward(number)
+        files.append(own_file(front.optimizer) if rank.rank in front.savers else None)
+        dist.barrier()
+    for file in files:
+        resumes_with(make, file, loop.owed)
+
+
+@pytest.mark.parametrize("make", [Ddp, Fsdp2])
+def test_a_save_after_several_unapplied_passes_has_the_residuals_of_the_last_update(make):
+    run_ranks(saves_between_exchanged_passes, make, backend="gloo", hosts="ab")
+
+
+def saves_inside_the_update(rank, make):
+    loop, files = Loop(front := make(), rank, seed=0, chance=0), []
+    loop.letters = "bszbs"
+
+    def save():
+        files.append(own_file(front.optimizer) if rank.rank in front.savers else None)
+
+    front.optimizer.register_step_pre_hook(lambda *_: saves_anywhere.in_a_handler(save))
+    loop.run()
+    resumes_with(make, files[-1], loop.owed)
+
+
+@pytest.mark.parametrize("make", [Ddp, Fsdp2])
+def test_a_signal_inside_the_optimizers_step_saves_the_residuals_of_that_step(make):
+    run_ranks(saves_inside_the_update, make, backend="gloo", hosts="ab")
+
+
+def saves_a_kept_state(rank):
+    loop = Loop(front := Ddp(), rank, seed=0, chance=0)
+    loop.letters, front.close, kept = "bszbsz", lambda: None, front.optimizer.state_dict()
+    loop.run()
+    torch.save(kept, file := io.BytesIO())
+    resumes_with(Ddp, file.getvalue(), loop.owed)
+
+
+def test_a_kept_state_dict_follows_the_training_as_the_optimizers_tensors_do():
+    run_ranks(saves_a_kept_state, backend="gloo", hosts="ab")
+
+
+class OwnDdp(Ddp):
+    def file_for_resume(self, own):
+        return own
+
+
+def saves_a_step_apart(rank, make):
+    """Rank 1 saves after the second step. Rank 0 saves before it, and so cannot fetch."""
+    front, files, owed = make(), [], []
+    for number in range(2):
+        gradient = saves_anywhere.gradient(number, rank.rank) * rank.rank
+        front.model(gradient, lambda: None).backward()
+        front.optimizer.step()
+        front.optimizer.zero_grad()
+        with mock.patch("tersum._placeholders.Contents.states", unfetched):
+            files.append(own_file(front.optimizer))
+        owed.append(saves_anywhere.gradient(number, 1) / 2)
+    resumes_with(make, files[rank.rank], sum(owed) + front.weights())
+
+
+def unfetched(contents):
+    return {key: save(False) for key, save in contents.savers.items()}
+
+
+@pytest.mark.parametrize("make", [OwnDdp, Fsdp2])
+def test_ranks_that_have_saved_in_different_steps_keep_their_residuals(make, capfd):
+    run_ranks(saves_a_step_apart, make, backend="gloo", hosts="ab")
+    said = capfd.readouterr().err
+    assert said.count("saved in different steps, 1 to 2") == 1 and "without" not in said
+
+
+def signals_a_rescaling(rank):
+    """The handler must find the residuals and their noted loss scale both changed."""
+    front, scaler, files = Fsdp2(), ShardedGradScaler("cpu", 4.0, growth_interval=1), []
+    set_scale = Exchange.set_loss_scale
+
+    def interrupted(*arguments):
+        set_scale(*arguments)
+        signal.raise_signal(signal.SIGUSR1)
+
+    for number in range(2):
+        if number:
+            owed = sum(saves_anywhere.gradient(0, one) for one in range(2)) / 2 + front.weights()
+            signal.signal(signal.SIGUSR1, lambda *_: files.append(own_file(front.optimizer)))
+        with mock.patch.object(Exchange, "set_loss_scale", interrupted if number else set_scale):
+            loss = front.model(saves_anywhere.gradient(number, rank.rank), lambda: None)
+            scaler.scale(loss).backward()
+        scaler.step(front.optimizer)
+        scaler.update()
+        front.optimizer.zero_grad()
+    front.close()
+    resumes_with(Fsdp2, files[0], owed)
+
+
+def test_a_signal_waits_until_all_residuals_have_a_new_loss_scale():
+    run_ranks(signals_a_rescaling, backend="gloo", hosts="ab")
 
 
 def accumulates_with_momentum(rank):

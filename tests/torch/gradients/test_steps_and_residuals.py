@@ -109,6 +109,11 @@ def test_all_ranks_drop_their_residuals_if_one_has_saved_inside_a_step(job):
     job(saved_inside)
 
 
+def optimizer_groups(state):
+    """Returns the groups as plain PyTorch would have saved them."""
+    return list(map(dict, state["param_groups"]))
+
+
 def reloading(rank):
     side = Side(rank)
     with listening() as count:
@@ -130,7 +135,7 @@ def reloading(rank):
                     averaged(model, side.random(step, 4096))
                     optimizer.step()
                 if habit != "in the optimizer":
-                    del kept[1]["tersum"], kept[1]["param_groups"][0]["tersum"]
+                    kept[1] = {"state": kept[1]["state"], "param_groups": optimizer_groups(kept[1])}
                 model.load_state_dict(kept[0])
                 if habit == "foreign optimizer":
                     sgd(mlp())
@@ -194,12 +199,15 @@ def test_velocities_follow_the_loss_scale_and_come_back_from_a_flat_checkpoint(j
 
 def accumulating(rank):
     side, states = Side(rank), []
-    model, reducer = with_momentum(side)
+    model = side.ddp(Sums())
+    optimizer = sgd(model, momentum=0.9)
+    reducer = tt.compress(model, "sign+ef", optimizer=optimizer)
     with listening() as count:
         for step in range(6):
             if step != 3 or rank.rank == 0:
                 model.zero_grad(set_to_none=step == 1)
             model(1.0, 2.0).backward()
+            optimizer.step()
             states.append(pickled(reducer.state_dict()))
             assert count("accumulated without model.no_sync()") == (step > 3)
     assert ["velocities" in one for one in states] == [True] * 4 + [False] * 2

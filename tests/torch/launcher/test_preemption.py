@@ -33,7 +33,7 @@ LEAN = "preset:lean"
         (Job(trigger="waiting", saver="rank 0", unloads=True), None),
         (Job(trigger="gradients", entry="direct", handler="raises", reaches="itself"), True),
         (Job(trigger="waiting", compressor=LEAN, overlap=True), False),
-        (Job(trigger="backward", kind="fsdp2", rank=1, copies=True, status=7), None),
+        (Job(trigger="backward", kind="fsdp2", rank=1, copies=True, status=7), True),
     ],
     ids=lambda one: getattr(one, "trigger", ""),
 )

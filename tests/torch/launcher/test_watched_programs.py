@@ -133,7 +133,7 @@ def test_each_model_has_its_key_in_any_thread():
 
 def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
     def chosen(states, other):
-        """`other` says if rank 0 has loaded, has its own state or all states, and when it saved."""
+        """`other` says if rank 0 has loaded, has its own state or all states, and its step."""
         attachment = SimpleNamespace(
             rank=1, size=2, is_replicated=False, all_gather=lambda x: [[*other, False], x]
         )
@@ -150,7 +150,7 @@ def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
     assert "does not include" in chosen(of([1], 2), has_none)
     assert "does not include" in chosen([], has_none)
     assert chosen(None, has_none) == []
-    assert "save in different steps" in chosen(of([1], 2, moment=4), [True, True, False, 3])
+    assert "saved in different steps" in chosen(of([1], 2, step=4), [True, True, False, 3])
 
 
 def has_hooks(rank):

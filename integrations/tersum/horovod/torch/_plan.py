@@ -256,9 +256,8 @@ class OptimizerPlan(Plan):
         states, velocities = [], {}
         with self.early.paused():
             holds = not is_snapshot and self._is_undecided()
-            if holds and any(p.exchange.remembers and p.exchange.unapplied > 1 for p in self.parts):
-                message = "the checkpoint's residuals include passes that no step has applied yet"
-                warnings.warn(f"{message}: save after optimizer.step()", stacklevel=2)
+            if holds and any(p.exchange.remembers and p.exchange.lacks_mark for p in self.parts):
+                warnings.warn(kept.LACKS_MARK, stacklevel=2)
             for part in self.parts:
                 with part.holding_step(holds or self._is_sending(part)):
                     is_local = not (fetches and part.exchange.is_stateful)

@@ -247,7 +247,7 @@ class Attachment:
         return boundary.attempt(lambda: self._state(with_optimizers), self.obstacle())
 
     def _state(self, with_optimizers: bool) -> State:
-        """Implements save() between steps. After a signal, the state records its moment too."""
+        """Implements save() between steps."""
         rank, size = self.rank, self.size
         state: State = {"format": FORMAT, "rank": rank, "size": size, "sync": self.options.sync}
         if self.options.sync:
@@ -261,9 +261,6 @@ class Attachment:
             state.update(self.handle._save_own())
         if policy.launched.chooses:  # A resumed run may choose otherwise.
             state.update(model=self._name, compressor=self.options.choice.spec or "none")
-        if _interruptions.is_urgent() and not self.options.sync:  # Only sync() mends other steps.
-            applied = self.handle.step - self.handle._boundary.unapplied(self.handle._source)
-            state["moment"] = state.get("step", applied)
         return state
 
     def needs_saving(self, steps: int | None = None) -> bool:
@@ -314,6 +311,7 @@ class Attachment:
         """
         self._deferred, first = [], states[0]
         require_known_format(first)
+        step = max(one.get("step", 0) for one in states)  # A signal may find ranks a step apart.
         is_same_job = first["size"] == self.size
         if is_same_job and len(states) > 1:
             states = [states[self.rank]]
@@ -327,7 +325,7 @@ class Attachment:
         elif "step" in first and self.has_state:
             self.resume_without("the checkpoint used a stateless compressor")
         elif "step" in first:
-            self.set_step(first["step"])
+            self.set_step(step)
         else:
             self.handle._load_own(states)
 

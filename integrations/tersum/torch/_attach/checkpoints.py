@@ -45,8 +45,7 @@ def _save(attachment: Attachment) -> State | None:
 def gather(attachment: Attachment) -> list[State]:
     """Returns the result of attachment.save() of all ranks on rank 0, in rank order. Collective.
 
-    The other ranks get a list of only their own. The list is empty if a state is missing, or if a
-    signal has reached the ranks in different steps.
+    The other ranks get a list of only their own. The list is empty if a state is missing.
     """
     backend, states = _groups.backend_of(attachment.group), [_save(attachment)]
     if backend.rank() != 0:
@@ -54,8 +53,7 @@ def gather(attachment: Attachment) -> list[State]:
     else:
         states += [from_bytes(_receive(backend, rank)) for rank in range(1, backend.size())]
     found = [state for state in states if state is not None]
-    is_whole = len(found) == len(states) and len({one.get("moment") for one in found}) == 1
-    return found if is_whole else []
+    return found if len(found) == len(states) else []
 
 
 def _file(folder: str | os.PathLike[str], index: int, rank: int) -> Path:
@@ -120,17 +118,17 @@ def read_files(
     file, all call attachment.resume_without() and get an empty list. It is collective.
     """
     own = _read(_file(folder, index, dist.get_rank()))
-    brief = own if own is None or "step" in own else {k: own.get(k) for k in ("size", "moment")}
+    brief = own if own is None or "step" in own else {"size": own["size"]}
     first = attachment.all_gather(brief)[0]
     if first is not None and "step" in first:  # a step number suits all ranks at any world size
         return [first]
-    size, moment = (first["size"], first["moment"]) if first else (None, None)
+    size = first["size"] if first else None
     ranks = [dist.get_rank()] if size in (None, attachment.size) else list(range(size))
     found = [own if r == dist.get_rank() else _read(_file(folder, index, r)) for r in ranks]
     missing = [
         _file(folder, index, rank).name
         for rank, state in zip(ranks, found)
-        if state is None or (state["size"], state.get("moment")) != (size, moment)
+        if state is None or state["size"] != size
     ]
     for rank, names in attachment.all_gather([dist.get_rank(), missing]):
         if names:

@@ -20,7 +20,6 @@ from .._wrappers import parameters_of
 from . import entry, replicas
 from .entry import State, require_known_format
 
-_DIFFERENT_STEPS = "a signal has made the ranks save in different steps"
 _CONTINUED = (
     "training has continued since optimizer.state_dict(): save it at once, or keep it with "
     "copy.deepcopy()"
@@ -143,6 +142,7 @@ class Carrier:
         self.on_fetched: Callable[[int], object] = int  # It gets the bytes that have arrived.
         self._last: tuple[Any, list[State]] | None = None  # fetched before the other ranks left
         self._has_sync, self._forwards, self._has_begun = has_sync, 0, False
+        self._restoring: list[State] = []  # loaded, and waiting for the other ranks
         if not has_sync:
             owner.handle._take_loaded = weakly(self._restorer)
         if self.has_residuals and owner.is_replicated:
@@ -183,13 +183,15 @@ class Carrier:
         handle = self.owner.handle
         return self._forwards if self._has_sync else handle._boundary.progress(handle._source)
 
-    def _obstacle(self, handle: Any, progress: Any) -> str:
-        """Returns why the state of the moment `progress` cannot be saved, or ""."""
+    def _obstacle(self, progress: Any) -> str:
+        """Returns why a state_dict() of the moment `progress` cannot be saved, or "".
+
+        Residuals follow the training, as the optimizer's own tensors in that result do. The state
+        of sync() must not, because it has weights, which would replace those of the checkpoint.
+        """
         if self.owner.is_closed:
             return "compression has ended since optimizer.state_dict(): save it at once"
-        if self._has_sync:
-            return _CONTINUED * bool(progress != self._forwards)
-        return _CONTINUED * bool(handle._boundary.has_continued(handle._source, progress))
+        return _CONTINUED * (self._has_sync and progress != self._forwards)
 
     def saver(self) -> Saver:
         """Returns a function that saves the present state, even after the model has been freed."""
@@ -200,9 +202,13 @@ class Carrier:
 
         progress: The result of _progress() when state_dict() was called.
         """
-        if reason := self._obstacle(handle, progress):
+        if reason := self._obstacle(progress):
             return self._without(reason)
-        if self._last is not None and not self._obstacle(handle, self._last[0]):
+        if self._restoring:
+            return list(self._restoring)
+        if self._last is not None and not handle._boundary.has_continued(
+            handle._source, self._last[0]
+        ):
             return self._last[1]
         return self._read(handle, fetches)
 
@@ -261,22 +267,20 @@ class Carrier:
         is_whole = bool(origins) and (
             len(origins) == origins[0][1] or all("step" in s for s in states or ())
         )
-        moment = states[0].get("moment") if states else None
+        step = states[0].get("step") if states else None  # of a compressor without state
         has_residuals = any(map(replicas.has_residuals, states or ()))
-        found = owner.all_gather([states is not None, is_own, is_whole, moment, has_residuals])
-        loaded, own, whole, moments, with_residuals = zip(*found, strict=True)
+        found = owner.all_gather([states is not None, is_own, is_whole, step, has_residuals])
+        loaded, own, whole, steps, with_residuals = zip(*found, strict=True)
         if not any(loaded):
             return []
-        if len(set(moments) - {None}) > 1:
-            return _DIFFERENT_STEPS
+        if len(set(steps) - {None}) > 1:
+            return "the ranks have saved in different steps"
         if owner.is_replicated and any(with_residuals):
             chosen, missing = replicas.hand_out(_groups.backend_of(owner.group), states or [])
             if missing and owner.is_first and self.has_residuals:
                 boundary.warn_of_resume(missing, "some residuals of compression")
             return chosen
         if all(map(any, zip(own, whole, strict=True))):
-            if len(set(moments)) > 1:
-                return _DIFFERENT_STEPS
             return states or []
         if whole[0] and owner.is_replicated:
             shared: list[State] = replicas.broadcast(_groups.backend_of(owner.group), states, 0)
@@ -289,14 +293,15 @@ class Carrier:
         have_all: Whether all ranks call it. If not, the others go on with the present state, as
             after a broadcast of it or a test of a checkpoint, and so does this rank.
         """
-        if not have_all:
-            return
-        chosen = self._agree(loaded)
+        self._restoring = loaded or []
+        chosen = self._agree(loaded) if have_all else []
         if isinstance(chosen, str):
             self.owner.resume_without(chosen)
         elif chosen:
             self._load_what_fits(chosen)
-        self.owner.complete_load()
+        self._restoring = []
+        if have_all:
+            self.owner.complete_load()
 
     def _load_what_fits(self, states: list[State]) -> None:
         """Loads `states`, unless they are of other ranks and cannot be resharded. Collective."""
@@ -320,6 +325,7 @@ class Carrier:
         is_restored, reducer._is_restored = reducer._is_restored, False
         if is_restored or (loaded is None and not is_first):
             return None
+        self._restoring = loaded or []
         return functools.partial(self._restore, loaded)
 
     def before_forward(self) -> None:

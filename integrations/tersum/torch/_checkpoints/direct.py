@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ... import _optimizers, _patches
-from .. import _groups, _interruptions
+from .. import _groups
 from .._gradients import boundary
 from .._gradients.reducer import Reducer
 from . import carrier, entry, replicas
@@ -66,8 +66,6 @@ class Residuals:
         """Returns this rank's state as the launcher saves it, or the reason why it has none."""
         reducer = self.handle
         head = {"format": FORMAT, "rank": self.rank, "size": self.size, "sync": ""}
-        if _interruptions.is_urgent():  # it may have reached the other ranks in other steps
-            head["moment"] = reducer.step - reducer._boundary.unapplied(reducer._source)
         saved: State | str = reducer._boundary.read(reducer._source, reducer._save_own)
         return saved if isinstance(saved, str) else {**head, **saved}
 

@@ -16,6 +16,7 @@ from .. import _groups, _interruptions
 from .._errors import translated
 from .._gradients.exchange import about, bytes_of
 from .._gradients.reducer import Reducer
+from .._gradients.state import Parts, at_one_step
 from .entry import State
 
 _SIGNAL_LINGER = 1.5  # seconds that a rank waits for rank 0's last checkpoint after a signal
@@ -120,8 +121,15 @@ def hand_out(backend: _groups.Backend, states: list[State]) -> tuple[list[State]
     states: Those that this rank has read. At least one rank must have some with residuals.
     """
     states = list(filter(has_residuals, states))
-    read = [bytes_of(one["exchange"][""]) for one in states]
-    saved, holder, missing = _fetch.hand_out(backend.communicator, read)
+
+    def of(parts: list[Parts]) -> Any:
+        """Hands these residuals out. Only those of one step are taken."""
+        return _fetch.hand_out(backend.communicator, [bytes_of(one[""]) for one in parts])
+
+    read = [one["exchange"] for one in states]
+    saved, holder, missing = of(read)
+    if missing:
+        saved, holder, missing = of(at_one_step(read, [backend]))
     common = list(map(without_residuals, states[:1]))
     (first,) = broadcast(backend, common, holder)
     return [_with_residuals(first, one) for one in saved], missing

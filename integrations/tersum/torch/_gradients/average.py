@@ -18,7 +18,7 @@ from .._wrappers import parameters_of
 from .buckets import segments_in_bucket
 from .clipping import Norms
 from .exchange import Declared, Exchange
-from .turns import changes_state
+from .turns import rewrites_state
 
 
 class Part(NamedTuple):
@@ -163,7 +163,7 @@ class DdpAverager:
         taken = self.exchange.kept.with_velocity() if self._momentum else {}
         return [parameter for parameter in self.index if self._names[parameter] in taken]
 
-    @changes_state
+    @rewrites_state
     def reset(self, gives_up_momentum: bool) -> None:
         """Drops residuals and momentum buffers, and restarts the exchange's step count. Collective.
 
@@ -175,7 +175,7 @@ class DdpAverager:
         self.exchange.plan([])
         self.exchange.plan(self._declared, momentum=self._momentum)
 
-    @changes_state
+    @rewrites_state
     def give_up_momentum(self) -> None:
         """Leaves the momentum to the optimizer from now on, and keeps the residuals. Collective."""
         taken = self._momentum if self.with_momentum() else 0.0

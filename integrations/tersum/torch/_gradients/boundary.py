@@ -1,7 +1,8 @@
 """Reads a model's compression state as it was at the last applied update, without other ranks.
 
-An exchange keeps that state until its next pass begins. If nothing tells which passes were applied,
-the state can be read only between steps, and other checkpoints are saved without residuals.
+An exchange keeps that state until its next pass begins, and then as a copy until the next update.
+An update counts as applied once it has begun. With follow=False nothing tells which passes were
+applied, so the state can be read only between steps.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from ... import _torch_private
+from ..._exchange.kept import LACKS_MARK
 from ..._library import Error
 from ..._loops import LoopWatch
 from ..._output import Log
@@ -32,10 +34,6 @@ SIGNAL = (
     "handler, and save between steps"
 )
 _BUSY = "another thread is changing them, or waits for other ranks to do so"
-_INEXACT = (
-    "tersum: this checkpoint's residuals include backward passes that no optimizer step has "
-    "applied, so a resume is not exact. To avoid that, save right after an optimizer step"
-)
 
 log = Log()
 
@@ -87,22 +85,21 @@ class Boundary:
 
     def obstacle(self, source: Any) -> str:
         """Returns why the Source's state cannot be saved now, or "" if it can."""
-        has_deferred = getattr(source, "_overlap", None) and _interruptions.is_urgent()
-        watch = self.watch()
-        if has_deferred or watch is None or not watch.follows_updates():
-            return obstacle(source, lambda: self.unapplied(source))
-        return SIGNAL * _interruptions.is_inside_update(turns.__name__)
+        watch, is_engine = self.watch(), getattr(source, "applied_steps", None) is not None
+        if is_engine or (watch is not None and watch.follows_updates()):
+            return ""
+        return obstacle(source, lambda: self.unapplied(source))
 
     @contextlib.contextmanager
     def _holding(self, source: Any) -> Iterator[None]:
         """Returns a context in which saves leave out the passes that no update has applied."""
-        held, is_exact, watch = [], True, self.watch()
+        held, watch = [], self.watch()
         is_applied = watch is not None and not watch.may_undo
+        is_given_up = (overlap := getattr(source, "_overlap", None)) and gives_up(overlap)
         for one in (one for one in source.exchanges() if one.is_stateful):
             kept = one.kept
-            if one.is_half_submitted or (kept.unapplied and kept.is_unapplied()):
+            if one.is_half_submitted or is_given_up or (kept.unapplied and kept.is_unapplied()):
                 held.append(kept)
-                is_exact &= kept.unapplied <= 1 and (kept.is_open or one.is_half_submitted)
             elif kept.unapplied and is_applied:
                 kept.keeps_copy = False  # Nothing will go back to the state before this pass.
         try:
@@ -114,8 +111,8 @@ class Boundary:
             self._is_reading = False
             for kept in held:
                 kept.holds_step = False
-        if not is_exact:
-            log.warning(_INEXACT)
+        if any(kept.lacks_mark for kept in held):
+            log.warning(LACKS_MARK)
         if watch is not None:
             watch.note_save()
 

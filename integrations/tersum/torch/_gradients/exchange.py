@@ -30,7 +30,7 @@ from .._budget import USUAL, Budget
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
 from .rules import Choice, for_gradients
-from .turns import changes_state
+from .turns import changes_state, rewrites_state
 
 
 class Declared(NamedTuple):
@@ -264,7 +264,6 @@ class Exchange:
         if self._next_step is not None and self._kept.gradients:
             self._kept.set_step(self._next_step)
 
-    @changes_state
     @translated()
     def plan(self, gradients: list[Declared], sums: bool = False, momentum: float = 0.0) -> None:
         """Declares the gradients that submit() will get. Call it between steps.
@@ -278,8 +277,13 @@ class Exchange:
         Raises ValueError for an unsupported dtype, and RuntimeError if the group's ranks changed.
         """
         self.members.require_same()
-        if (gradients, sums, momentum) == self._plan:
-            return
+        if (gradients, sums, momentum) != self._plan:
+            # The first plan may wait for late ranks, and has no state to lose.
+            marked = rewrites_state if self.has_state else changes_state
+            marked(self._replan)(gradients, sums, momentum)
+
+    def _replan(self, gradients: list[Declared], sums: bool, momentum: float) -> None:
+        """Implements plan() for new arguments."""
         planned = [_planned(one, self.device) for one in gradients]
         if planned:
             _devices.check_device(torch.empty(0, device=self.device))
@@ -361,8 +365,8 @@ class Exchange:
             mark = compiled() and compiled().mark_exchange()
         with translated():
             self._apply_next_step()
+            self._next_step = None
             work = self._kept.submit(bucket, stream)
-        self._next_step = None
         if mark:
             mark.keep_until(work._handle.value)
         self._entry.count_submitted(len(bucket))

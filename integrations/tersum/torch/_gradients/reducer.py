@@ -27,7 +27,7 @@ from .forward import Hook, weakly
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
 from .state import Source
-from .turns import changes_state
+from .turns import changes_state, rewrites_state
 
 
 class Reducer:
@@ -113,7 +113,7 @@ class Reducer:
 
         Call it on all ranks, between steps. Each rank has a different state, so save those of all
         ranks, as torch.distributed.checkpoint does. Inside a step it returns the state of the last
-        applied update, or warns and returns one without residuals.
+        applied update.
 
         all_ranks: If True, every rank gets the state of all ranks, so that one file is enough.
 
@@ -127,7 +127,7 @@ class Reducer:
         """
         return self._state_dict(all_ranks, has_fixed_keys=True)
 
-    @changes_state
+    @rewrites_state
     def load_state_dict(self, state: Any) -> None:
         """Restores what state_dict() returned, matching parameters by name.
 
@@ -145,15 +145,13 @@ class Reducer:
         source, self._is_restored = self._open_source(), True
         ranks = [backend_of(source.group)] if is_deepspeed(self._model()) else self._backends
         if (step := _state.step_if_lacking(state, ranks)) is None:
-            clipping = _state.load(source, state)
+            clipping = _state.load(source, state, ranks * self._is_stateful)
             self._after_load({} if clipping is None else state_of(clipping))
-            step = _state.highest_if_different(self._first_step, ranks * self._is_stateful)
-        if step is None:
             return
         if self._is_stateful:
             source.reset()
         if self._is_stateful and not any(one.rank() for one in ranks):
-            boundary.warn_of_resume("a rank has saved inside a step")
+            boundary.warn_of_resume("a rank could not save its own")
         if self._scales is not None:
             self._scales.load({})
         self.step = step
@@ -161,8 +159,8 @@ class Reducer:
     def close(self) -> None:
         """Ends compression and drops the residuals. Call it on all ranks, between steps.
 
-        The model goes on with its own uncompressed collectives, and compress() may be called for it
-        again. A second close() does nothing.
+        The model gets its own collectives back, and compress() may be called again. A second call
+        does nothing. Raises RuntimeError while accumulation="local" keeps sums of micro-batches.
 
         Example:
 
@@ -279,13 +277,14 @@ class Reducer:
             scales["due"] = 1.0  # The clipping of a pass that is left out does not count.
         return {"exchange": parts, "velocities": velocities, "scales": scales}
 
-    @changes_state
+    @rewrites_state
     def _load_own(self, states: Sequence[dict[str, Any]]) -> None:
         """Restores the state from a framework's checkpoint. Call it on all ranks.
 
         states: The result of _save_own() from this rank alone, or those of all ranks.
         """
-        self._open_source().load([one["exchange"] for one in states], states[0]["velocities"])
+        parts = _state.at_one_step([one["exchange"] for one in states], self._backends)
+        self._open_source().load(parts, states[0]["velocities"])
         self._after_load(states[0]["scales"] or {})
 
     def _after_load(self, scales: dict[str, Any]) -> None:

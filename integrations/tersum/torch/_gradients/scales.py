@@ -11,7 +11,7 @@ from torch import Tensor
 from ... import _patches, _torch_private
 from .._groups import Backend
 from .clipping import Clipping, Norms
-from .turns import changes_state
+from .turns import rewrites_state
 
 # Measuring norms reads the gradients twice, so it stops after this long without clipping:
 _MAX_UNCLIPPED = 64  # backward passes
@@ -149,19 +149,28 @@ class Scales:
         """Whether the program has clipped, so that a checkpoint needs the clipping history."""
         return self._has_clipped
 
-    @changes_state
     def follow(self, with_clipping: bool = True) -> None:
         """Reports the loss scale, if that is new. Call it on all ranks, between backward passes.
 
         with_clipping: If True, the factor that limit() has noted is applied too, and then reset.
         """
         if with_clipping and self._due != 1:
-            factor, self._due = self._due, 1.0
-            self._residuals.scale_residuals(factor)
+            self._apply_due()
         scale = None if self.scaler is None else self.scaler.get_scale()
         if scale and (scale != self._loss_scale or not self._is_reported):
-            before, self._loss_scale, self._is_reported = self._loss_scale or scale, scale, True
-            self._residuals.set_loss_scale(before, scale)
+            self._report(scale)
+
+    @rewrites_state
+    def _apply_due(self) -> None:
+        """Multiplies the residuals by the factor that limit() has noted."""
+        factor, self._due = self._due, 1.0
+        self._residuals.scale_residuals(factor)
+
+    @rewrites_state
+    def _report(self, scale: float) -> None:
+        """Brings the residuals to this loss scale."""
+        before, self._loss_scale, self._is_reported = self._loss_scale or scale, scale, True
+        self._residuals.set_loss_scale(before, scale)
 
     def save(self) -> dict[str, Any]:
         """Returns the loss scale and the clipping history that go with the current residuals."""

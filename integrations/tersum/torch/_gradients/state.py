@@ -9,12 +9,13 @@
 torch.distributed.checkpoint saves only one of several tensors with the same key. Its checkpoints
 have the keys of all ranks, flattened with dots. load() accepts that form too.
 
-A rank that saves inside a step has no residuals. Its parts are placeholders, filled with 255, and
-the top level has "step". torch.distributed.checkpoint needs placeholders of the real parts' sizes.
+If a rank cannot read its residuals, its parts are placeholders, filled with 255, and the top level
+has "step". torch.distributed.checkpoint needs placeholders of the real parts' sizes.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
@@ -23,9 +24,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._exchange import checkpoint
+from ..._library import InvalidArgument
+from ..._output import Log
 from .. import _groups
-from .._errors import BackendError
-from .exchange import Exchange
+from .._errors import BackendError, translated
+from .exchange import Exchange, bytes_of
 
 Parts = dict[str, Tensor]
 
@@ -146,10 +150,43 @@ def step_if_lacking(state: Any, backends: Sequence[_groups.Backend]) -> int | No
     return None if most < 0 else int(most)
 
 
-def highest_if_different(step: int, backends: Sequence[_groups.Backend]) -> int | None:
-    """Returns the highest `step` of all ranks, or None if all have the same. Collective."""
-    steps = _groups.gather(list(backends), step)
-    return max(steps) if len(set(steps)) > 1 else None
+def _steps_in(parts: Parts) -> dict[str, int]:
+    """Returns the step numbers of those of one rank's parts that are saved exchanges, by name."""
+    steps = {}
+    for name, part in parts.items():
+        with contextlib.suppress(InvalidArgument):  # The load reports a damaged one.
+            if isinstance(part, Tensor) and part.dtype == torch.uint8 and part.dim() == 1:
+                steps[name] = checkpoint.about(bytes_of(part)).step
+    return steps
+
+
+@translated()
+def at_one_step(states: Sequence[Parts], backends: Sequence[_groups.Backend]) -> list[Parts]:
+    """Returns what to load in place of `states`, which this rank has read. Collective.
+
+    A signal may find the ranks in different steps. Each then keeps its residuals, and all go on
+    from the highest step. What ranks must share, such as PowerSGD's factors, starts anew.
+
+    backends: An all-reduce on each in turn must reach all ranks of the model.
+    """
+    steps = list(map(_steps_in, states))
+    own = [max(one.values()) for one in steps if one]
+    found = {step for its in _groups.gather(list(backends), own) for step in its}
+    if len(found) < 2:
+        return list(states)
+    if not any(one.rank() for one in backends):
+        Log().warning(
+            "tersum: the ranks have saved in different steps, %d to %d. Each keeps its residuals",
+            min(found),
+            max(found),
+        )
+    moved = [
+        {name: parts[name].to("cpu", copy=True) for name in names}
+        for parts, names in zip(states, steps, strict=True)
+    ]
+    for part in (one for parts in moved for one in parts.values()):
+        checkpoint.move_to_step(bytes_of(part), max(found))
+    return [{**parts, **new} for parts, new in zip(states, moved, strict=True)]
 
 
 def save(source: Any, saved: tuple[Parts, Parts], all_ranks: bool) -> dict[str, Any]:
@@ -201,13 +238,14 @@ def _unflatten(state: Any) -> Any:
     return {"exchanges": parts, "velocities": velocities, CLIPPING: clipping}
 
 
-def load(target: Any, state: Any) -> Tensor | None:
+def load(target: Any, state: Any, backends: Sequence[_groups.Backend]) -> Tensor | None:
     """Loads compression state into the Source `target`. Call it on all ranks.
 
     Returns the clipping history in the state, which the caller must restore, or None without one.
 
     state: A result of save(), a list of those of all ranks, or a distributed checkpoint's flat
         dict. Anything else raises ValueError.
+    backends: As for at_one_step().
     """
     state = _unflatten(state)
     states = list(state) if isinstance(state, (list, tuple)) else [state]
@@ -219,7 +257,7 @@ def load(target: Any, state: Any) -> Tensor | None:
         pairs = [pair for one in states for pair in _ranks_and_parts(one)]
         parts = [own for _, own in sorted(pairs, key=lambda pair: pair[0])]
     try:
-        target.load(parts, states[0].get("velocities", {}))
+        target.load(at_one_step(parts, backends), states[0].get("velocities", {}))
     except BackendError as error:
         if len(parts) == 1 and error.reason == "OtherRank":
             remedy = "If one rank saves for all, call state_dict() with all_ranks=True"

@@ -1,7 +1,8 @@
 """Keeps saves of compression state apart from the calls that change it.
 
 A timer's thread may save at any time. It waits for the change that is under way, and the next one
-waits for it. Changes never wait for each other.
+waits for it. Changes never wait for each other. A signal's handler cannot wait, so the changes of
+an ordinary step leave a whole state after each bytecode, and the others postpone the handler.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import functools
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar, cast
+
+from .._interruptions import postponed
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -28,7 +31,7 @@ def _may_enter(thread: int) -> bool:
 
 
 def changes_state(function: _Function) -> _Function:
-    """Marks a function during which the state is not fit for a checkpoint."""
+    """Marks a function during which no other thread may save."""
 
     @functools.wraps(function)
     def changing(*arguments: Any, **keywords: Any) -> Any:
@@ -48,6 +51,11 @@ def changes_state(function: _Function) -> _Function:
                     _turn.notify_all()
 
     return cast(_Function, changing)
+
+
+def rewrites_state(function: _Function) -> _Function:
+    """Marks a rare function during which the state is not whole, so that nothing may save."""
+    return postponed()(changes_state(function))
 
 
 @contextlib.contextmanager

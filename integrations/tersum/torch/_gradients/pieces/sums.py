@@ -20,6 +20,7 @@ from .. import fusion
 from ..clipping import Norms
 from ..exchange import Declared, Exchange, about, residuals_in, warn_of_strays
 from ..rules import Choice
+from ..turns import rewrites_state
 from .layout import EVERY_RANK, Piece, layout_of, pieces_of
 
 
@@ -160,8 +161,10 @@ class PieceSums:
         norms: If given, it collects the gradients' norms before and after the exchange.
         """
         if not self._works:
-            self.exchange.set_loss_scale(self._scale, scale)
-            self._scale, self._norms = scale, norms
+            if scale != self._scale:
+                self._set_scale(scale)
+            self.exchange.set_loss_scale(scale)  # It does not know the scale after a load.
+            self._norms = norms
             self._companions.begin_step()
         elif self.has_skipped and gradients:
             self._resume()
@@ -176,6 +179,12 @@ class PieceSums:
             self._works.update(dict.fromkeys(gradients, work))
             self._submitted.update(new)
             self._companions.note_submitted(new)
+
+    @rewrites_state
+    def _set_scale(self, scale: float) -> None:
+        """Brings the residuals to the scale of the next sums."""
+        self.exchange.set_loss_scale(self._scale, scale)
+        self._scale = scale
 
     def skip_rest(self) -> None:
         """Starts to send all that was submitted, without holding it back for other parameters.

@@ -19,8 +19,9 @@ import torch
 
 from ...._output import warn
 from ... import _agreement, _groups
-from .. import boundary
+from ..boundary import Boundary, warn_of_checkpoint
 from ..partitions import Partitions
+from ..state import at_one_step
 
 _NOTE = "tersum_residuals"
 _loaded: weakref.WeakSet[Partitions] = weakref.WeakSet()
@@ -43,22 +44,20 @@ def _is_stateful(partitions: Partitions) -> bool:
     return any(exchange.is_stateful for exchange in partitions.exchanges())
 
 
-def _write(partitions: Partitions, folder: Path, number: int) -> dict[str, Any]:
+def _write(partitions: Partitions, reader: Boundary, folder: Path, number: int) -> dict[str, Any]:
     """Writes this rank's residuals to a file in `folder`, and returns a note for the client state.
 
-    It does not communicate. Inside a step it writes no file, and warns. The note has the number of
-    ranks, the folder, and a number that tells these files from those of another save or step. But
-    a stateless compressor writes nothing, and its note has only the next step number.
+    It does not communicate. The note has the number of ranks, the folder, and a number that tells
+    these files from those of another save. But a stateless compressor writes nothing, and its note
+    has only the next step number.
 
     number: Is the same on all ranks, and another for each save.
     """
     if not _is_stateful(partitions):
         return {"step": partitions.next_step}
-    backend, number = _groups.backend_of(partitions.group), number + (partitions.steps << 24)
-    unapplied = partitions.steps - (partitions.applied_steps or 0)
-    reason = boundary.obstacle(partitions, lambda: unapplied)
-    if isinstance(saved := boundary.attempt(partitions.save, reason), str):
-        boundary.warn_of_checkpoint(saved)
+    backend = _groups.backend_of(partitions.group)
+    if isinstance(saved := reader.read(partitions, partitions.save), str):
+        warn_of_checkpoint(saved)
     else:
         folder.mkdir(parents=True, exist_ok=True)
         torch.save({"number": number, "parts": saved[0]}, _file(folder, backend.rank()))
@@ -98,7 +97,7 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
         states = [_read(note, folder, rank) for rank in range(note["ranks"])]
     if not _on_all_ranks(backend, all(state is not None for state in states)):
         return False
-    partitions.load(states)
+    partitions.load(at_one_step(states, [backend]))
     return True
 
 
@@ -110,7 +109,7 @@ def saving(engine: Any, partitions: Partitions, compressor: str) -> Callable[...
     save = engine.save_checkpoint
     first = torch.tensor([int.from_bytes(os.urandom(7), "little")], device="cpu")
     _groups.broadcast(_groups.backend_of(partitions.group), first)
-    numbers = itertools.count(int(first))
+    numbers, reader = itertools.count(int(first)), Boundary(engine.module)
 
     @functools.wraps(save)
     def save_checkpoint(
@@ -124,7 +123,7 @@ def saving(engine: Any, partitions: Partitions, compressor: str) -> Callable[...
         if save_dir:  # otherwise DeepSpeed raises its own error
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
             # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
-            note = _write(partitions, Path(save_dir, name), next(numbers))
+            note = _write(partitions, reader, Path(save_dir, name), next(numbers))
             client_state[_NOTE] = {**note, "compressor": compressor}
         return save(save_dir, tag, client_state, *more, **keywords)
 

@@ -144,6 +144,8 @@ class Engine:
         self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait, budget=self._budget)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self.partitions.applied_steps, self.partitions.watch_passes = 0, weakly(self._watch_passes)
+        if has_state:  # The rule for loops replaces this, if it applies.
+            self._sums.exchange.kept.is_unapplied = weakly(self._is_unapplied)
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
@@ -158,6 +160,13 @@ class Engine:
             self._cleared = passes_of(self._parts, [self._backend], [])
         if self._cleared is not None:
             self.partitions.at_close.callback(weakly(self._cleared.close))
+        elif (kept := self._sums.exchange.kept).is_stateful:
+            kept.keeps_copy = True
+
+    def _is_unapplied(self) -> bool:
+        """Returns whether gradients have been sent since the last optimizer step began."""
+        partitions = self.partitions
+        return partitions.steps != partitions.applied_steps or not self._sums.is_between_steps
 
     def accumulate_locally(self, spec: str) -> None:
         """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
@@ -173,6 +182,7 @@ class Engine:
         group, device = self._engine.seq_data_parallel_group, torch.device(self._engine.device)
         local = HostSums(group, self._hosts, partitions.counters, modules, device, spec, limits)
         self._local, partitions.is_unfinished = local, lambda: bool(local.kept)
+        partitions.keeps_sums = partitions.is_unfinished
         partitions.at_close.callback(_devices.after_capture, local.close)
         self._complete_before("finalize_gradient_accumulation_boundary")
 
@@ -329,6 +339,8 @@ class Engine:
             self._parts.is_cleared = False
             if self._sums.is_between_steps:
                 self.partitions.forget_steps(self._cleared.begin_pass())
+        elif not self._is_unapplied():
+            self._sums.exchange.kept.mark()
         norms = self.partitions.clipping.norms if self._max_norm() > 0 else None
         self._sums.submit(gradients, self._loss_scale() / self._division.after, norms)
 
@@ -339,6 +351,7 @@ class Engine:
         which is collective, and may scale the residuals down afterwards. See clipping.py.
         """
         self._complete()
+        self.partitions.applied_steps = self.partitions.steps
         if self._cleared is not None:
             self._cleared.before_update(self._parts, self._loss_scale)
             self._cleared.note_rewrite(is_done=False)  # DeepSpeed unscales and clips in its step.
@@ -353,4 +366,3 @@ class Engine:
         if self._cleared is not None:
             self._cleared.after_update(self._parts, bool(getattr(optimizer, "overflow", False)))
         self.partitions.follow_clipping(max_norm)
-        self.partitions.applied_steps = self.partitions.steps
