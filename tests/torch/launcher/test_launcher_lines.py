@@ -16,7 +16,7 @@ from tersum.torch._attach.records import Record
 from tersum.torch._attach.sizes import GradientSizes, WeightSizes
 from tersum.torch._attach.states import State
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
-from torch import nn
+from torch import nn, optim
 
 pytestmark = pytest.mark.one_case_in_ci
 
@@ -195,6 +195,17 @@ def test_the_median_step_leaves_out_the_first_two(monkeypatch, capsys, count, si
     assert followed.finish() == FUTILE * (size == 150)
     words = words.replace("#", "Without Tersum its bytes alone would take")
     assert capsys.readouterr().err == f"tersum: {words}\n" * bool(words)
+
+
+def test_the_last_step_of_a_short_job_counts(capsys):
+    followed, model, handle = steps.Steps(), nn.Linear(1, 1), Handle(link_dense_bytes=0)
+    followed.watch(model, [optimizer := optim.SGD(model.parameters())])
+    followed.counted[handle] = plan(LEAN)
+    for _ in range(6):
+        followed.before_forward(model)
+        optimizer.step()
+    followed.finish()
+    assert "after 6 steps" in capsys.readouterr().err
 
 
 @pytest.fixture

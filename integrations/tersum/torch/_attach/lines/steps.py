@@ -77,6 +77,11 @@ class _Stage:
         """Only sets a flag, so that torch.compile() can trace it."""
         self.is_updated = True
 
+    def note_engine(self, model: Any) -> None:
+        """Notes an update of a framework that counts them itself."""
+        if (steps := kind_of(model).steps()) is not None:
+            self.is_updated, self.engine_steps = steps != self.engine_steps, steps
+
 
 class Steps:
     """Follows each trained model for ten steps, and longer while these speak against Tersum.
@@ -127,8 +132,7 @@ class Steps:
         """Notes the end of a step if there has been an update. Returns True after each tenth."""
         if (stage := self._followed.get(model)) is None or not self.counted:
             return False
-        if (steps := kind_of(model).steps()) is not None:
-            stage.is_updated, stage.engine_steps = steps != stage.engine_steps, steps
+        stage.note_engine(model)
         if stage.is_updated:
             stage.is_updated = False
             stage.ends.append(self._totals())
@@ -153,7 +157,8 @@ class Steps:
         if not is_first or every[0][0] <= self._reported:
             return
         self._reported = every[-1][0]
-        words = f"after {len(every)} steps: {duration(step)} a step. "
+        count = len(every) + stage.is_updated  # No forward pass follows a job's last step.
+        words = f"after {count} steps: {duration(step)} a step. "
         words += f"Without Tersum {stage.what} bytes alone would take {duration(plain)}"
         if plain < step:
             words += ", not counting the computing"
@@ -165,6 +170,8 @@ class Steps:
 
     def finish(self) -> str:
         """Judges the steps so far. Returns advice against Tersum if all have led to some."""
+        for model, stage in list(self._followed.items()):
+            stage.note_engine(model)
         for stage in reversed(self._stages):
             self._judge(stage)
         advice = [stage.advice for stage in self._stages if stage.advice is not None]
