@@ -1,6 +1,5 @@
 """The parts of accumulation="local": its option, the frameworks' signs, and the sums of a host."""
 
-import logging.handlers
 import math
 import sys
 from types import SimpleNamespace
@@ -188,17 +187,15 @@ def test_the_ranks_agree_on_which_gradients_were_thrown_away(job):
 
 
 def closes(me):
-    logging.getLogger("tersum.torch").addHandler(said := logging.handlers.BufferingHandler(100))
-    for kind in "fsdp2", "fsdp1":
-        for words in "early", "early drop":
-            program = Program(me, kind, "accelerate").run(words)
-            said.flush()
+    for kind, sign in ("fsdp2", "accelerate"), ("fsdp2", "fsdp"), ("fsdp1", "fsdp"):
+        program = Program(me, kind, sign).run("early")
+        with pytest.raises(RuntimeError, match="Run the last micro-batch before you close"):
             program.reducer.close()
-            count = sum("closed before the last" in one.getMessage() for one in said.buffer)
-            assert count == (words == "early" and me.rank == 0), (kind, words)
-            assert "zero_grad" not in vars(program.model)
+        right = Program(me, kind, sign, spec=None).run("early last step")
+        torch.testing.assert_close(program.run("last step").weights(), right.weights())
+        program.run("early drop" * (sign == "accelerate" or kind == "fsdp1")).reducer.close()
+        assert "zero_grad" not in vars(program.model)
 
 
-@pytest.mark.soak
-def test_close_warns_only_if_it_loses_sums(job):
+def test_close_is_refused_while_it_would_lose_sums(job):
     job(closes, hosts="ab")

@@ -37,6 +37,7 @@ class Partitions(Takeover):
         self.sums, self.clipping, self._first_step = sums, clipping, 0
         self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
         self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
+        self.keeps_sums: Callable[[], bool] = bool  # the same for all ranks, maybe by a vote
         self.before_reduction: Callable[[], None] = lambda: None  # of all ranks, under FSDP1
         self.watch_passes: Callable[[], None] = lambda: None  # starts the rule for DeepSpeed's loop
         self.note_rewrite: Callable[[bool], None] = lambda _: None  # around FSDP1's clipping

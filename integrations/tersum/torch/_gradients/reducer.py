@@ -24,6 +24,7 @@ from . import state as _state
 from .clipping import Norms
 from .exchange import any_stateful
 from .forward import Hook, weakly
+from .local import require_no_sums
 from .rollback import Rollback, warn_of_rollback
 from .scales import Scales, state_of
 from .state import Source
@@ -168,6 +169,7 @@ class Reducer:
             reducer = tersum.torch.compress(model, "preset:small")
         """
         if self._last_counters is None:
+            require_no_sums(self._source)
             self._last_counters = self._source.statistics()
             self._source.close()
             self._undo.close()

@@ -18,6 +18,7 @@ import torch
 from .... import _devices, _torch_private
 from ... import _compress, _marks
 from ..._budget import USUAL, budgets
+from ..._gradients.local import keeps_sums
 from ..._gradients.tap import all_parameters
 from ..._optim import demo
 from ..._sync.hooks import listeners
@@ -126,6 +127,11 @@ def is_outgrown(model: Any) -> bool:
     return is_ours and kind_of(model).trained_elements() >= enough
 
 
+def _is_accumulating(model: Any) -> bool:
+    """Returns whether Tersum keeps sums for the last pass of this step. It may be collective."""
+    return _compress.is_compressed(model) and keeps_sums(_compress.reducer_of(model)._source)
+
+
 def gives_way_to_graph(model: Any, policy: Policy, is_gathering: bool = False) -> bool:
     """Returns whether a forward pass is being captured into a CUDA graph, and so is the backend's.
 
@@ -169,7 +175,7 @@ def start(policy: Policy, model: Any) -> None:
     runs the new forward pre-hooks, which this step has missed.
     """
     record, kind = record_of(model), kind_of(model)
-    if is_outgrown(model):
+    if is_outgrown(model) and not _is_accumulating(model):
         tell(policy, model, Event.UNFROZEN)
     if record.is_decided:
         return

@@ -9,6 +9,8 @@ This module parses the option. sums.py does the work for all frameworks.
 
 from __future__ import annotations
 
+from typing import Any
+
 from .... import _settings
 
 VARIABLE = "TERSUM_TORCH_ACCUMULATION"
@@ -38,6 +40,22 @@ def spec_of(accumulation: str | None) -> str:
             f'keeps a host\'s sums in pinned memory, or "{LOCAL_ON_GPU}", or "none"'
         )
     return _SPECS[spec]
+
+
+def keeps_sums(source: Any) -> bool:
+    """Returns whether a Source keeps sums for a step's last pass. It is collective if it may."""
+    return bool(getattr(source, "keeps_sums", bool)())
+
+
+def require_no_sums(source: Any) -> None:
+    """Raises RuntimeError on all ranks if closing a Source would lose sums."""
+    if keeps_sums(source):
+        raise RuntimeError(
+            "Tersum cannot let go of the model between the micro-batches of a step, whose "
+            f'gradients would lack the sums that accumulation="{LOCAL}" keeps. Run the last '
+            "micro-batch before you close the reducer or capture a CUDA graph, or set "
+            f"{VARIABLE}=none"
+        )
 
 
 def unsupported(what: str, remedy: str) -> ValueError:

@@ -94,6 +94,7 @@ class Accumulation:
         self._steps = Steps(list(map(_groups.backend_of, self._sums)), _HOW_TO_SIGN)
         partitions.at_close.callback(weakly(self._steps.close))  # It must not keep the model alive.
         partitions.is_unfinished = weakly(self._steps.is_unfinished)
+        partitions.keeps_sums = weakly(self._steps.keeps_sums)
         self._is_in_pass = self._is_early = self._will_end = False
         self._continued: set[Any] = set()  # the modules that an early pass of this step has reduced
         for unit in units:

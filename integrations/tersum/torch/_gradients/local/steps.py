@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from .... import _patches, _torch_private
+from .... import _devices, _patches, _torch_private
 from ... import _groups
 from ..._private_fsdp import is_initialising_optimizer
 from . import LOCAL, VARIABLE, signs
@@ -198,6 +198,12 @@ class Steps:
             self._look(visible)
         )
 
+    def keeps_sums(self) -> bool:
+        """Does what is_unfinished() does, with one answer for all ranks. It may be collective."""
+        if not _devices.is_capturing():
+            self._drop_cleared()
+        return bool(self._owed)
+
     def _before_step(self, optimizer: Any, arguments: Sequence[Any], keywords: Any) -> None:
         """Checks an optimizer step, unless it has a closure, which may still run the last pass."""
         if not any(map(callable, (*arguments[1:], *keywords.values()))):
@@ -228,10 +234,7 @@ class Steps:
             )
 
     def close(self) -> None:
-        """Stops watching, and drops what the program has thrown away, as far as this rank sees."""
+        """Stops watching."""
         for undo in self._undo:
             undo()
-        if not self.is_unfinished():
-            for parameter, owed in list(self._owed.items()):
-                owed.drop([parameter])
         self._owed, self._marks, self._versions = {}, {}, {}

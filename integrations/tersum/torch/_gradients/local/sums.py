@@ -309,13 +309,8 @@ class HostSums:
         self._share.accumulate([(held.at + first, zeros, False) for held in self._held[name]])
 
     def close(self) -> None:
-        """Frees all memory. It warns if that loses sums, because a step was left unfinished."""
+        """Frees all memory."""
         self.finish(discards=True)
-        if self.kept and self._is_first:
-            log.warning(
-                "tersum: the reducer was closed before the last micro-batch of a step, so that "
-                "step's gradients are incomplete. Call zero_grad() before training goes on"
-            )
         self.kept, self._held, self._sums = {}, {}, None
         self._share.close()
         self._local.shutdown()

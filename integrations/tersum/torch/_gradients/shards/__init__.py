@@ -249,6 +249,10 @@ class Shards:
         """Returns whether sums of micro-batches are kept for a step's last backward pass."""
         return self._local is not None and self._local.steps.is_unfinished()
 
+    def keeps_sums(self) -> bool:
+        """Does what is_unfinished() does, with one answer for all ranks. It may be collective."""
+        return self._local is not None and self._local.steps.keeps_sums()
+
     def measure(self, norms: Norms | None) -> None:
         """Makes later backward passes add their gradient norms to `norms`, or stop that for None.
 
