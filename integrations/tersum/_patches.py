@@ -30,7 +30,6 @@ class Listeners(list[Function]):
 
 # A Wrap builds the replacement function from the original and the list of listeners.
 Wrap = Callable[[Function, Listeners], Function]
-
 ALL: list[Patch] = []
 
 
@@ -455,8 +454,9 @@ LIGHTNING = [
     Patch(package, "strategies.ParallelStrategy.connect", _before)
     for package in ("lightning.pytorch", "pytorch_lightning")
 ]
-CAPTURE_END = [Patch(f"torch.{gpu}", "CUDAGraph.capture_end", _after) for gpu in ("cuda", "simgpu")]
-CAPTURE_END.append(Patch("torch.accelerator", "Graph.capture_end", _after))
+_GRAPHS = {"torch.cuda": "CUDAGraph", "torch.simgpu": "CUDAGraph", "torch.accelerator": "Graph"}
+CAPTURE_BEGIN = [Patch(where, f"{kind}.capture_begin", _before) for where, kind in _GRAPHS.items()]
+CAPTURE_END = [Patch(where, f"{kind}.capture_end", _after) for where, kind in _GRAPHS.items()]
 NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")

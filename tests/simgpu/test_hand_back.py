@@ -58,10 +58,38 @@ def trained(rank, kind, plain_steps, captures_its_step=True):
         return [getattr(one, "_local_tensor", one).detach().cpu() for one in model.parameters()]
 
 
-def job(*arguments, variables=(), **options):
+def with_residuals(rank, kind):
+    """The gradients do not depend on the weights. The last pass before the capture is cleared."""
+    torch.manual_seed(0)
+    model = nn.Linear(WIDTH, WIDTH).to("simgpu")
+    torch.manual_seed(rank)
+    inputs, factors = torch.randn(2, 2, WIDTH).to("simgpu")
+    side, graph = torch.Stream("simgpu"), torch.simgpu.CUDAGraph()
+    side.wait_stream(torch.simgpu.current_stream())
+    with side:
+        if kind == "ddp":
+            model = nn.parallel.DistributedDataParallel(model)
+        else:
+            fsdp.fully_shard(model, mesh=dist.init_device_mesh("simgpu", (2,)))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for step in range(3):
+            (model(inputs) * factors).sum().backward()
+            if step < 2:
+                optimizer.step()
+            optimizer.zero_grad()
+        with torch.simgpu.graph(graph, stream=side):
+            (model(inputs) * factors).sum().backward()
+        assert collect_until(lambda: library_bytes() == 0)
+        for _ in range(2):
+            graph.replay()
+            optimizer.step()
+        return [getattr(one, "_local_tensor", one).detach().cpu() for one in model.parameters()]
+
+
+def job(*arguments, variables=(), function=trained, **options):
     environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0", **dict(variables)}
     options.update(device="simgpu", backend="simnccl", environment=environment)
-    return run(trained, *arguments, **options)
+    return run(function, *arguments, **options)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +109,14 @@ def test_a_captured_step_replays_with_the_plain_bits(kind, plain_steps, variable
     ours, plain = job(kind, plain_steps, auto=LEAN, variables=variables), job(kind, plain_steps)
     torch.testing.assert_close(ours.results, plain.results, rtol=0, atol=0)
     assert ours.said.count(CAPTURED) == 1 and (TAKEN in ours.said) == (plain_steps > 0)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_the_first_step_after_a_capture_delivers_the_residuals(kind):
+    ours = job(kind, function=with_residuals, auto="topk:ratio=0.05+ef")
+    assert TAKEN in ours.said and ours.said.count(CAPTURED) == 1
+    plain = job(kind, function=with_residuals).results
+    torch.testing.assert_close(ours.results, plain, atol=1e-4, rtol=0)
 
 
 def test_a_graph_without_the_models_collectives_changes_nothing():

@@ -26,7 +26,6 @@ from .verdict import ROWS, Doubt, Verdict, hurries, require_agreement, table_of,
 __all__ = ["ROWS", "Doubt", "LoopWatch", "Owed", "Parts", "Way", "hurries", "require_agreement"]
 
 _WARY_UPDATES = 16  # For so many updates after the start or an undone pass, it looks more closely.
-_MOST_COPIED = 1 << 28  # A model with more parameters never has its residuals copied.
 
 _watches: weakref.WeakSet[LoopWatch] = weakref.WeakSet()
 
@@ -51,20 +50,23 @@ class LoopWatch:
         self._delivery: Delivery | None = None
         self.has_state = True
         self.is_new_pass = True  # A backward pass has been started since judge().
-        sizes = (getattr(p, "ds_numel", p.numel()) for some in parts.parameters for p in some)
-        self._may_copy = sum(sizes) <= _MOST_COPIED
         self._calm = 0  # the updates since the start or the last undone pass
         self._ever_cleared: set[int] = set()
         self._was_absent = self._sees_rewrites = False
+        self._is_handed_back = False  # No further pass is exchanged, so none calls judge().
         for optimizer in optimizers:
             _optimizers.note(optimizer)
         _watches.add(self)
         self._undo = contextlib.ExitStack()
         weakref.finalize(self, self._undo.close).atexit = False
         self._undo.callback(_optimizers.follow())
+        self._listen(_patches.SCALED_STEP, self._evidence.note_scaled_step)
+        self._listen_to_loop()
+
+    def _listen_to_loop(self) -> None:
+        """Follows backward passes and optimizer steps, until close()."""
         self._listen(_patches.BACKWARD, self.look)
         self._listen(_patches.AFTER_BACKWARD, self._after_backward)
-        self._listen(_patches.SCALED_STEP, self._evidence.note_scaled_step)
         # A compiled step must be seen too. PyTorch's optimizers break the graph anyway.
         self._undo.callback(_patches.BEFORE_UPDATE.add_method(self.before_update))
         self._undo.callback(_patches.AFTER_STEP.add_method(self._after_step))
@@ -87,6 +89,10 @@ class LoopWatch:
     def look(self, *_: Any, **__: Any) -> None:
         """Looks at gradients and weights. It runs by itself before any model's backward pass."""
         if _torch_private.is_in_backward() or _devices.is_capturing():
+            return
+        if self._is_handed_back:
+            if self._delivery is None or self._delivery.is_done:
+                self.close()
             return
         self.is_new_pass = True
         with _torch_private.outside_of_transforms(), torch.no_grad():
@@ -148,15 +154,18 @@ class LoopWatch:
         """
         if not (held := self._evidence.held_by(optimizer)):
             return
-        if self._delivery is not None:
+        if self._delivery is not None and not _devices.is_capturing():  # Each replay would add it.
             own = getattr(optimizer, "grad_scale", None) if scale is None else scale()
             self._delivery.before_update(optimizer, held, 1.0 if own is None else float(own))
         elif self.has_state:
             self._evidence.before_update(optimizer, held)
+            if self._ever_cleared:
+                self._parts.note_applied(self._evidence.applied())
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
         """Ends the step of any optimizer. A fused one skips its update itself after an overflow."""
-        is_skipped = self._delivery is not None and getattr(optimizer, "found_inf", False)
+        is_delivering = self._delivery is not None and not _devices.is_capturing()
+        is_skipped = is_delivering and getattr(optimizer, "found_inf", False)
         self.after_update(optimizer, bool(is_skipped))
 
     @torch.no_grad()
@@ -168,6 +177,8 @@ class LoopWatch:
             self._delivery.after_update(held)
         elif self.has_state:
             self._evidence.after_update(optimizer, held)
+        if self._delivery is not None and self._is_handed_back:  # A replay is a pass, and unseen.
+            self._delivery.begin_pass()
 
     # ---- checkpoints ----
 
@@ -205,7 +216,7 @@ class LoopWatch:
         opened, applied = self._parts.open().intersection(parts), evidence.applied()
         if unused := opened - applied:
             unused &= evidence.held()
-        if not opened.isdisjoint(applied):  # Only the whole pass can be left out.
+        if not opened.isdisjoint(applied):  # Another optimizer may still step.
             unused &= self._ever_cleared
         return bool(unused) and (self._parts.is_in_flight() or not evidence.have_changed(unused))
 
@@ -242,15 +253,22 @@ class LoopWatch:
         try:
             if table is not None and self.has_state:
                 verdict = verdict_of(table, self._parts)
+            if verdict.kept and verdict.doubt is None and self._lacks_room():
+                verdict = verdict._replace(doubt=Reason.NO_ROOM)
+            self._parts.keep_open(verdict.kept if verdict.doubt is None else set())
             undone = self._undo_passes(verdict)
             if verdict.doubt is not None:
                 self._evidence.doubts.clear()
-                if verdict.doubt is Reason.TOO_MANY:  # The earlier residuals are gone.
-                    raise Doubt(verdict.doubt.value)
+                if Way.DROP in verdict.ways.values():
+                    raise Doubt(Reason.NO_ROOM.value)
                 self.drop_state(verdict.doubt.value)
         finally:
             self._begin_pass(verdict.kept)
         return undone
+
+    def _lacks_room(self) -> bool:
+        """Returns whether a copy of the residuals could exhaust a host's memory. Collective."""
+        return False
 
     def _undo_passes(self, verdict: Verdict) -> int:
         """Undoes the passes that the verdict names, and returns judge()'s result. Collective."""
@@ -262,10 +280,10 @@ class LoopWatch:
             self._ever_cleared |= verdict.ways.keys()
         passes = max(map(self._parts.passes, verdict.ways))
         self._parts.undo(verdict.ways, verdict.is_whole)
-        return passes if verdict.is_whole and Way.DROP not in verdict.ways.values() else 0
+        return passes if verdict.is_whole and verdict.is_exact else 0
 
     def drop_state(self, reason: str) -> None:
-        """Lets the model go on without state, and says so. Collective.
+        """Lets the model go on without state, and says so if there is a `reason`. Collective.
 
         Raises Doubt if a compressor defines the update.
         """
@@ -274,7 +292,7 @@ class LoopWatch:
         evidence = self._evidence
         held = evidence.held(range(len(self._parts.parameters)))
         self._delivery, self.has_state = Delivery(self._parts, held, evidence.outer), False
-        if self._is_first:
+        if self._is_first and reason:
             Log().warning(
                 "tersum: this model goes on without error feedback, and sends 8 bits or more for "
                 "each element, because %s. preset:lean suits any loop, and sends fewer",
@@ -292,11 +310,11 @@ class LoopWatch:
         is_alert = self.has_state and self._calm <= _WARY_UPDATES
         evidence.is_wary = is_alert or (self.has_state and not evidence.established)
         evidence.follows_undo &= is_alert
-        evidence.begin_pass()
         asks = weakref.WeakMethod(self._is_unapplied)
         self._parts.begin_pass(
             kept,
-            self.has_state and self._may_copy,
+            self.has_state,
             evidence.is_wary,
             lambda parts: bool((method := asks()) and method(parts)),
         )
+        evidence.begin_pass()  # Until the parts are marked, a save needs it.

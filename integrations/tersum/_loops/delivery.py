@@ -30,10 +30,12 @@ class Delivery:
         receiver: If given, the steps of other optimizers get nothing while this one lives.
         """
         self._parts, self._receiver = parts, receiver
-        self._owed: dict[Tensor, list[Tensor]] = {}
+        # One update gets all, which adds up to the same, so that no later checkpoint lacks any.
+        owed: dict[Tensor, Tensor] = {}
         for update in parts.drop_state():
             for parameter, values in update.items():
-                self._owed.setdefault(parameter, []).append(values)
+                owed[parameter] = owed[parameter] + values if parameter in owed else values
+        self._owed = {parameter: values for parameter, values in owed.items() if values.any()}
         self._with_optimizer = {one for part in with_optimizer for one in parts.parameters[part]}
         self._due: set[Tensor] = set()  # Their gradients come from an exchanged pass.
         self._added: set[Tensor] = set()  # Their gradients have got it for a step that has begun.
@@ -56,12 +58,12 @@ class Delivery:
             self._due = set()
 
     def _add(self, parameters: Iterable[Tensor], scale: float) -> None:
-        """Adds the first of what is owed, times `scale`, to the gradients of these parameters."""
+        """Adds what is owed, times `scale`, to the gradients of these parameters."""
         if due := self._due.intersection(parameters):
             self._parts.finish()
         for parameter in () if self._parts.is_in_flight() else due:
             if (gradient := self._parts.gradient(parameter)) is not None and not gradient.is_sparse:
-                self._parts.add_to_gradient(parameter, self._owed[parameter][0] * scale)
+                self._parts.add_to_gradient(parameter, self._owed[parameter] * scale)
                 self._due.remove(parameter)
                 self._added.add(parameter)
 
@@ -69,9 +71,7 @@ class Delivery:
         """Forgets what has been added to the gradients of these parameters."""
         for parameter in self._added.intersection(parameters):
             self._added.remove(parameter)
-            self._owed[parameter].pop(0)
-            if not self._owed[parameter]:
-                del self._owed[parameter]
+            del self._owed[parameter]
 
     def after_pass(self) -> None:
         """Delivers to the parameters that no optimizer is expected to update."""

@@ -31,6 +31,7 @@ class Reason(enum.Enum):
     TAKEN_BACK = "the program replaces weights that one optimizer has updated, and steps another"
     BY_HAND = "the weights change after a backward pass, but not by an optimizer step on it"
     TOO_MANY = "the gradients of several backward passes are added up, and then cleared"
+    NO_ROOM = "several backward passes are added up, and a host has no room to copy the residuals"
 
 
 def _is_readable(weight: Tensor) -> bool:

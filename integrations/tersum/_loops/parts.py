@@ -21,7 +21,7 @@ class Way(enum.Enum):
 
     ROLL_BACK = enum.auto()  # Its last pass is the only one, and is not committed yet.
     LOAD_COPY = enum.auto()
-    DROP = enum.auto()  # Its residuals become zero, so the earlier ones are lost.
+    DROP = enum.auto()  # A rank has had no memory for the copy, so its residuals become zero.
 
     def undo(self, exchange: KeptExchange) -> None:
         """Takes back the steps of an exchange since its mark. It may be collective."""
@@ -105,6 +105,9 @@ class Parts(abc.ABC):
     def finish(self) -> None:  # noqa: B027
         """Waits for the gradients in flight, if the program cannot tell that from not waiting."""
 
+    def note_applied(self, parts: set[int]) -> None:  # noqa: B027
+        """Lets saves include the last pass of these parts, if they share an exchange with others."""
+
     def magnitude(self, part: int) -> float | None:
         """Returns the largest magnitude that a pass has left in the part, if it was measured."""
         return None
@@ -116,6 +119,13 @@ class Parts(abc.ABC):
         """
         exchanges = self._unapplied(part)
         return all(one.can_roll_back for one in exchanges), all(one.has_copy for one in exchanges)
+
+    def copies_whole_state(self, is_whole: bool) -> bool:
+        """Returns whether Way.LOAD_COPY restores all state, and not only the residuals."""
+        return True
+
+    def keep_open(self, parts: set[int]) -> None:  # noqa: B027
+        """Prepares to undo these parts later. It comes before undo() and begin_pass()."""
 
     def undo(self, ways: dict[int, Way], is_whole: bool) -> None:
         """Takes back the backward passes of these open parts. Collective."""

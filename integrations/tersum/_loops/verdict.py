@@ -62,6 +62,7 @@ class Verdict(NamedTuple):
     is_whole: bool = False  # The undone parts are all open parts.
     has_overflowed: bool = False  # They were cleared after an overflow, and so are of no use.
     doubt: Reason | None = None
+    is_exact: bool = True  # All state is as it was before the undone passes.
 
 
 def _votes_on(evidence: Evidence, parts: Parts) -> _Votes:
@@ -140,12 +141,15 @@ def verdict_of(table: Tensor, parts: Parts) -> Verdict:
     needs_proof = kept or (is_any_used and parts.is_replicated)
     cleared = pending & votes[_Row.CLEARED] - kept if needs_proof else pending
     doubt = Reason.BY_HAND if cleared and votes[_Row.CHANGED] else None
+    if kept and parts.is_replicated:  # Parts that are zero or lack an optimizer wait with them.
+        kept = opened - votes[_Row.USED] - cleared
     if not cleared or votes[_Row.UNFOLLOWED]:  # Without an optimizer, it was applied if at all.
         return Verdict(kept, {}, is_any_used, doubt=doubt)
     is_whole, has_overflowed = not (is_any_used or votes[_Row.KEPT]), bool(votes[_Row.OVERFLOWED])
     ways = _ways(opened if is_whole else cleared & opened, votes, is_whole)
-    if Way.DROP in ways.values():
+    inexact = {Way.DROP} if parts.copies_whole_state(is_whole) else {Way.DROP, Way.LOAD_COPY}
+    if not (is_exact := inexact.isdisjoint(ways.values())):
         if has_overflowed:  # These gradients were true ones.
             return Verdict(kept, {}, is_any_used, doubt=doubt)
         doubt = doubt or Reason.TOO_MANY
-    return Verdict(kept, ways, is_any_used, is_whole, has_overflowed, doubt)
+    return Verdict(kept, ways, is_any_used, is_whole, has_overflowed, doubt, is_exact)

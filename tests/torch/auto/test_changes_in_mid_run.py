@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.checkpoint import checkpoint
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
@@ -166,6 +167,68 @@ def replaces_a_collective(rank):
 def test_a_late_collective_of_the_programs_own_gets_a_line(variables, words):
     said = same(replaces_a_collective, auto="none", environment=variables)
     assert said.count(TAKEN) == said.count(words) == said.count("tersum:   not counted") == 1
+
+
+def own_hook(state, bucket):
+    return default_hooks.allreduce_hook(state, bucket)
+
+
+def gives_way(rank, kind, ending):
+    """The gradients do not depend on the weights, so all that is delivered gives the plain sum."""
+    model = wrapped(kind, nn.Linear(96, 192))
+    optimizer = torch.optim.SGD(model.parameters(), 1)
+    for number in range(5):
+        is_false = number == 3 and ending == "cleared"
+        optimizer.zero_grad()
+        values = batch(number).repeat(1, 6)
+        (model(values[:, :96]) * values * (9 if is_false else 1)).sum().backward()
+        if number == 3 and ending != "inside a step":
+            (optimizer.zero_grad if is_false else optimizer.step)()
+        if number == 3 and kind == "ddp":
+            model.register_comm_hook(None, own_hook)
+        elif number == 3:
+            model.set_custom_reduce_scatter(Averaging())
+        if number != 3 or ending == "inside a step":
+            optimizer.step()
+    return flat(model)
+
+
+def gives_way_at_any_time(rank, kind):
+    found = []
+    for ending in "applied", "cleared", "inside a step":
+        torch.manual_seed(0)
+        found.append(gives_way(rank, kind, ending))
+    return found
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_model_that_is_handed_back_gets_its_residuals(kind):
+    ours = run(gives_way_at_any_time, kind, auto="topk:ratio=0.05+ef")
+    assert ours.said.count(TAKEN) == ours.said.count(f"{LEFT} the program has now") == 3
+    plain = run(gives_way_at_any_time, kind).results
+    torch.testing.assert_close(ours.results, plain, atol=1e-3, rtol=0)
+
+
+def unfreezes_inside_a_step(rank):
+    net = Net().requires_grad_(False)
+    net.last.bias.requires_grad_(True)
+    model = wrapped("fsdp2", net)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for number in range(5):
+        model.set_requires_gradient_sync(number % 2 == 1)
+        if number == 3:
+            model.layers.requires_grad_(True)
+        model(batch(number)).backward()
+        if number % 2:
+            optimizer.step()
+            optimizer.zero_grad()
+    return flat(model)
+
+
+def test_a_new_decision_waits_for_the_last_micro_batch():
+    local = {"TERSUM_TORCH_ACCUMULATION": "local"}
+    said = same(unfreezes_inside_a_step, auto=LEAN, environment=local)
+    assert said.count("decides again on") == 1
 
 
 def trains_ddp(rank):

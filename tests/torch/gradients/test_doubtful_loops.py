@@ -266,12 +266,93 @@ def too_many(rank):
         got, right = Run(rank, kind), Run(rank, kind)
         assert torch.equal(got.play("bsz" * 20 + "xxzbszbs"), right.play("bsz" * 22)), kind
         assert got.reducer.has_state
-    with mock.patch("tersum._loops._MOST_COPIED", 0), pytest.raises(Doubt, match="then cleared"):
-        Run(rank).play("bszxxzb")
+    for held in 1, 2:
+        weights = []
+        for false_passes in 3, 0:  # The second parameter's gradient is zero, as in LoRA.
+            run = Run(rank, make=None)
+            run.update = torch.optim.SGD(run.parameters[:held], 0.1).step
+            run.play("bsz")
+            for _ in range(false_passes):
+                false = 9 + run.side.random(0, 4096)
+                run.model(false, 0 * false).backward()
+            weights.append(run.play("zbbszbs"))
+            assert run.reducer.has_state
+        assert torch.equal(*weights)
 
 
-def test_several_passes_are_undone_at_any_time_or_refused(job):
+def test_several_passes_are_undone_at_any_time(job):
     job(too_many)
+
+
+def in_two_parts(letters):
+    """1 and 2 step one parameter and clear it. - only clears the second, and S saves."""
+
+    def loop(run):
+        optimizers = [torch.optim.SGD([one], 0.1) for one in run.parameters]
+        for letter in letters + "zb12" * 2:
+            if letter in "12":
+                optimizers[int(letter) - 1].step()
+            if letter in "12-":
+                run.parameters[letter != "1"].grad = None
+            elif letter == "S":
+                run.reducer.state_dict()
+            else:
+                run.play(letter)
+
+    return loop
+
+
+def partly_applied(rank):
+    for letters in "bb1-", "b1b1-", "bb1b1b-b1", "b1b1bb2bbz", "b1b1Sb1Sb2bSbz", "b1S-":
+        compare(rank, in_two_parts("b12" * 4 + letters), make=None)
+    for spec in "powersgd:rank=1+ef", "sign+ef":
+        compare(rank, in_two_parts("b12" * 4 + "bb1-"), spec, make=None)
+
+
+def test_ddp_keeps_the_residuals_if_only_a_part_of_several_passes_is_cleared(job):
+    job(partly_applied, hosts="aab")
+
+
+def cleared_with_momentum(run):
+    """The momentum returns to the optimizer when the third false pass begins."""
+    run.play("zbs" * 4 + "zxxxzbs")
+    assert run.weights()[::2].norm() < 0.02 * run.weights().norm()
+
+
+def giving_momentum_back(rank):
+    with pytest.warns(UserWarning, match="without model.no_sync"):
+        cleared_with_momentum(Run(rank, make=lambda one: sgd(one, momentum=0.5), is_given=True))
+
+
+def test_passes_are_undone_although_the_momentum_has_returned_among_them(job):
+    job(giving_momentum_back)
+
+
+def without_room(rank):
+    with (
+        mock.patch("tersum.torch._gradients.cleared._SURE_ROOM", 0),
+        mock.patch("tersum.torch._counters.Hosts.room", lambda *_: 1 << 40 if rank.rank else 0),
+    ):
+        for kind in "ddp", "fsdp2":
+            compare(rank, lambda run: run.play("zbs" * 4 + "zbbs" * 2), kind=kind)
+
+
+def test_without_room_for_a_copy_the_residuals_are_delivered(job, capfd):
+    job(without_room)
+    assert capfd.readouterr().err.count("no room to copy") == 2
+
+
+def owing(rank):
+    run = Run(rank, spec="sign+ef", make=lambda one: sgd(one, momentum=0.5), is_given=True)
+    run.play("zbs" * 2)
+    step_again(run)
+    run.play("zbs")
+    run.reducer.state_dict()
+
+
+def test_one_update_delivers_all_so_that_a_checkpoint_lacks_nothing(job, capfd):
+    job(owing)
+    assert "lacks the last residuals" not in capfd.readouterr().err
 
 
 def resuming(rank):

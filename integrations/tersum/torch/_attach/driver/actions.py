@@ -15,13 +15,14 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from .... import _patches
+from .... import _devices, _patches
 from ...._output import Log
 from ... import _agreement, _compress, _groups
 from ..._budget import budgets
 from ..._checkpoints.carrier import Carrier
 from ..._elastic import job_of
 from ..._gradients.boundary import warn_of_resume
+from ..._gradients.cleared import Passes
 from ..._votes import Objection, Withdrawal
 from ..._weights import spec_of, untrained
 from ..._wrappers import reshard
@@ -39,6 +40,7 @@ Groups = list[dist.ProcessGroup]
 
 carriers: weakref.WeakKeyDictionary[Any, Carrier] = weakref.WeakKeyDictionary()
 syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the results of the launcher's calls of sync()
+_owing: weakref.WeakKeyDictionary[Any, Passes] = weakref.WeakKeyDictionary()  # after _hand_back()
 # For a default group, it has the ranks of each trained model that TERSUM_AUTO has taken over. The
 # models that are gone stay in it, because each rank frees them at another time.
 _takeovers: weakref.WeakKeyDictionary[Any, list[frozenset[int]]] = weakref.WeakKeyDictionary()
@@ -324,6 +326,19 @@ def _reopen(model: Any, *_: Any) -> Outcome:
     return Outcome(State.WEIGHTS if untrained.gatherer_of(model) else State.SEEN)
 
 
+def _hand_back(model: Any) -> None:
+    """Does what _tear_down() does, and lets the next optimizer steps deliver the residuals."""
+    attachment = attachment_of(model)
+    if attachment is None or attachment.options.sync or attachment.handle._cleared is None:
+        _tear_down(model)
+        return
+    reducer = attachment.handle
+    if not _devices.is_capturing():
+        reducer._follow_loads()
+    _owing[model] = reducer._cleared
+    _owing[model].hand_back(lambda: _tear_down(model))
+
+
 def _release(model: Any, _: Policy, reason: str) -> Outcome:
     """Leaves a model alone for good, and says why, unless it is left alone already."""
     record, groups = record_of(model), kind_of(model).groups()
@@ -332,7 +347,7 @@ def _release(model: Any, _: Policy, reason: str) -> Outcome:
         return Outcome(State.RELEASED, record.reason)
     if record.state not in (State.SEEN, State.PASSED):
         boundary.cross()
-    _tear_down(model)
+    _hand_back(model)
     _drop_loaded(model, groups)
     return Outcome(State.RELEASED, reason, lambda: ending.announce(model, groups))
 

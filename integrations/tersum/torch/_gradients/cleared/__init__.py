@@ -6,21 +6,27 @@ the vote.
 
 from __future__ import annotations
 
+import collections
 import contextlib
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .... import _torch_private
+from .... import _devices, _patches, _torch_private
 from ...._loops import Doubt, LoopWatch, hurries, require_agreement
 from ...._output import Log
 from ... import _agreement, _groups
+from ..._counters import Hosts, _own_host
 from ..._errors import translated
 from ..._wrappers import is_fsdp1, is_sharded
+from ..turns import rewrites_state
 from .parts import DdpParts, FlatParts, ModuleParts, SourceParts
+
+_SURE_ROOM = 1 << 30  # So many bytes of residuals are copied without a look at a host's memory.
 
 
 class Passes(LoopWatch):
@@ -39,8 +45,11 @@ class Passes(LoopWatch):
         self._last_vote: tuple[Any, Tensor] | None = None  # one for which some rank did not wait
         self.is_fetched = False  # Rank 0 may fetch the other ranks' state at any time.
         self._release: _groups.Pending | None = None  # It ends when rank 0 has applied the pass.
-        self._has_pass = False
-        self._never_raises = _agreement.is_called_by_launcher()
+        self._has_pass = self._has_checked_room = False
+        self._never_raises = _agreement.is_attached()
+        for patch in _patches.CAPTURE_BEGIN if self._never_raises else ():
+            if patch.exists:  # hand_back() cannot look at gradients during a capture.
+                self._listen(patch, self.look)
 
     def _reduce(self, table: Tensor) -> Tensor | None:
         """Returns the votes of all ranks, or None if one does not wait for them. Collective."""
@@ -89,6 +98,26 @@ class Passes(LoopWatch):
             vote[0].wait()
             require_agreement(vote[1])
 
+    def _lacks_room(self) -> bool:
+        """Does what LoopWatch does, once. Linux would grant the memory, and kill the job later."""
+        if self._has_checked_room or not self._parts.can_drop_state():
+            return False
+        self._has_checked_room, backends = True, list(self._backends)
+        exchanges = [one.kept for one in self._source.exchanges() if one.is_stateful]
+        own = sum(4 * math.prod(one.shape) for kept in exchanges for one in kept.gradients)
+        needed = collections.Counter[str]()
+        for host, size in _groups.gather(backends, [_own_host(), own]):
+            needed[host] += size
+        if (most := max(needed.values())) <= _SURE_ROOM:
+            return False
+        rooms = [Hosts().room(one, "host", torch.device("cpu")) for one in backends]
+        return any(_groups.gather(backends, most > min(rooms)))
+
+    @rewrites_state
+    def drop_state(self, reason: str) -> None:
+        """Does what LoopWatch does, and keeps saves out of it."""
+        super().drop_state(reason)
+
     def _go_on_despite(self, doubt: Doubt) -> None:
         """Ends error feedback without an error, and drops the residuals if it must. Collective."""
         if self._parts.can_drop_state():
@@ -115,7 +144,11 @@ class Passes(LoopWatch):
         is_replicated = self._parts.is_replicated
         if not (self.is_new_pass or is_replicated):
             return 0
-        table = self.vote(is_absent=is_replicated and not _torch_private.is_in_backward())
+        return self._vote_and_judge(is_replicated and not _torch_private.is_in_backward())
+
+    def _vote_and_judge(self, is_absent: bool) -> int:
+        """Implements begin_pass(). vote() explains `is_absent`."""
+        table = self.vote(is_absent)
         try:
             self._check_last_vote()
             return self.judge(self._reduce(table) if self.has_state else None)
@@ -124,6 +157,33 @@ class Passes(LoopWatch):
                 raise
             self._go_on_despite(doubt)
         return self.judge(None)
+
+    def hand_back(self, close: Callable[[], object]) -> None:
+        """Calls close(), which closes the reducer, and lets the next updates get the residuals.
+
+        It is collective. During the capture of a CUDA graph, its communication waits for the end.
+        """
+        self.look()
+        had_state, delivery = self.has_state, self._delivery
+
+        @translated()
+        def finish() -> None:
+            """Judges the last passes, takes what is owed, and frees the exchanges."""
+            self.has_state, self._delivery = had_state, delivery
+            if had_state and self._parts.can_drop_state():
+                self.wait_for_rank_0()
+                self._vote_and_judge(is_absent=False)
+                if self.has_state:
+                    self.drop_state("")
+            for exchange in self._source.exchanges():
+                exchange.kept.close()
+            self.has_state, self._is_handed_back = False, True
+            if self._delivery is not None and not self._delivery.is_done:
+                self._delivery.begin_pass()
+                self._listen_to_loop()
+
+        close()  # It closes this watch too, which so sees nothing of a captured step.
+        _devices.after_capture(finish)
 
 
 def passes_of(

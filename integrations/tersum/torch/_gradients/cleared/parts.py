@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ...._exchange.kept import KeptExchange
+from ...._library import Error
 from ...._loops import Owed, Parts, Way
 from ...._names import without_wrappers
 from ...._tensors import as_real
@@ -18,6 +20,8 @@ from ... import _groups
 from ..._private_parameters import flats_by_module, offsets_in, parameters_inside
 from ..._replicas import local
 from ..buckets import strides_in_bucket, view_in_bucket
+from ..exchange import residuals_in
+from ..turns import rewrites_state
 
 
 def _joined(some: Iterable[Owed]) -> Owed:
@@ -149,6 +153,8 @@ class ModuleParts(SourceParts):
             divisor = divisors.scatter if stage.is_scatter else divisors.reduce
             for index, values in stage.drop_state().items():
                 owed[index] = values / divisor + owed.get(index, 0)
+                if index in stage._pending:  # No later gradient may pass this stage.
+                    owed[index] += stage._pending.pop(index).cpu()
         divisor = divisors.after * scale
         return [{self.parameters[part][index]: one / divisor for index, one in owed.items()}]
 
@@ -164,8 +170,20 @@ class ModuleParts(SourceParts):
         unit.add_to_gradient(index, values.to(self.weight(parameter).device))
 
 
+class _Copy(NamedTuple):
+    """The state of a DDP model's exchange at one of its marks."""
+
+    saved: bytearray
+    loss_scale: float
+    momentum: float  # that which the compressors had taken over
+
+
 class DdpParts(SourceParts):
-    """The parts of a DDP model, which are its parameters. They share one exchange."""
+    """The parts of a DDP model, which are its parameters. They share one exchange.
+
+    That can only return to its mark as a whole. So if some parts stay open while others do not, it
+    is marked all the same, and the open parts keep a copy from which their residuals can be read.
+    """
 
     is_replicated = True
 
@@ -175,8 +193,8 @@ class DdpParts(SourceParts):
         self._average = source._average
         self._kept: KeptExchange = self._average.exchange.kept
         self._index = {one: part for part, (one,) in enumerate(self.parameters)}
-        self._passes: dict[int, int] = {}  # of the open parts, without the last pass
-        self._is_mixed = False  # Some results since the exchange's mark were used.
+        self._earlier: set[int] = set()  # They were open before the last pass.
+        self._copies: dict[int, _Copy | None] = {}  # of those that were open before the mark
 
     def exchanges(self, part: int) -> list[KeptExchange]:
         """Returns the model's exchange."""
@@ -203,7 +221,7 @@ class DdpParts(SourceParts):
 
     def open(self) -> set[int]:
         """Returns the open parts."""
-        return self._passes.keys() | self._last() if self._kept.unapplied else set()
+        return self._earlier | self._last() if self._kept.unapplied else set()
 
     def passes(self, part: int) -> int:
         """Returns how many backward passes have been made since the exchange's mark."""
@@ -218,6 +236,12 @@ class DdpParts(SourceParts):
         if self.source._overlap is not None:
             self.source._overlap.arrive(self.source._overlap.works)
 
+    def note_applied(self, parts: set[int]) -> None:
+        """Lets saves include the last pass of these parts."""
+        if self._kept.can_roll_back and not self.is_in_flight():
+            used = (self.parameters[part][0] for part in parts & self._last())
+            self._kept.mark_only([self._average.index[one] for one in used])
+
     def magnitude(self, part: int) -> float | None:
         """Returns the largest magnitude of the part's last average that was measured."""
         found = self._average.magnitudes.get(self.source._names[self.parameters[part][0]])
@@ -225,18 +249,70 @@ class DdpParts(SourceParts):
 
     def ways(self, part: int, is_whole: bool) -> tuple[bool, bool]:
         """Returns whether this rank could roll an open part back, and whether it has a copy."""
-        if is_whole and not self._is_mixed:
-            return self._kept.can_roll_back, self._kept.has_copy
-        return self._kept.is_open and part not in self._passes, False
+        kept = self._kept
+        if self.copies_whole_state(is_whole):
+            return kept.can_roll_back, kept.has_copy
+        if part in self._copies:
+            return False, self._copies[part] is not None
+        return kept.is_open and part not in self._earlier, kept.can_roll_back or kept.has_copy
+
+    def copies_whole_state(self, is_whole: bool) -> bool:
+        """Returns whether a return to the exchange's mark would undo exactly the cleared passes."""
+        return is_whole and not self._copies
+
+    def _momentum(self) -> float:
+        """Returns the momentum that the compressors have taken over, or 0."""
+        return float(self._average._momentum if self._average.with_momentum() else 0)
+
+    def _copy_at_mark(self) -> _Copy | None:
+        """Returns the state at the exchange's mark, or None for lack of memory."""
+        with contextlib.suppress(MemoryError, Error):
+            if self._kept.can_roll_back or self._kept.has_copy:
+                return _Copy(self._kept.save_committed(), self.loss_scale(), self._momentum())
+        return None
+
+    def keep_open(self, parts: set[int]) -> None:
+        """Copies the state from before these parts' passes, if the exchange cannot keep its mark.
+
+        It also loses that when the momentum returns to the optimizer, which changes the plan.
+        """
+        if new := parts - self._copies.keys():
+            if self._copies or parts != self.open() or self.source._has_seen_accumulation():
+                self._copies.update(dict.fromkeys(new, self._copy_at_mark()))
+
+    @rewrites_state
+    def _restore_residuals(self, ways: dict[int, Way]) -> None:
+        """Gives these parts their earlier residuals. All other state starts anew. Collective."""
+        exchange, scale, at_mark = self._average.exchange, self.loss_scale(), self._copy_at_mark()
+        self._kept.mark()  # or save() would leave the last pass out
+        if self._momentum():  # Only a state of one array can be read.
+            self._average.give_up_momentum()
+        residuals = residuals_in(exchange.save())
+        by_copy: dict[int, tuple[_Copy, list[str]]] = {}
+        for part, way in sorted(ways.items()):
+            name, copy = self.source._names[self.parameters[part][0]], self._copies.get(part)
+            residuals.pop(name, None)
+            if way is not Way.DROP and (copy := copy or at_mark):
+                by_copy.setdefault(id(copy), (copy, []))[1].append(name)
+        for copy, names in by_copy.values():
+            self._kept.load([copy.saved])
+            self._kept.forget()  # or save() would return the same bytes
+            found = residuals_in(exchange.save())
+            factor = (1 - copy.momentum) * scale / copy.loss_scale
+            residuals.update({name: found[name] * factor for name in names if name in found})
+        exchange.set_residuals(residuals)
+        exchange.set_loss_scale(scale)
 
     def undo(self, ways: dict[int, Way], is_whole: bool) -> None:
         """Takes back the backward passes of these open parts. Collective."""
         way = max(ways.values(), key=lambda one: one.value)
         parameters = [self.parameters[part][0] for part in ways]
-        if way is Way.ROLL_BACK and (self._is_mixed or not is_whole):
+        if self.copies_whole_state(is_whole):
+            way.undo(self._kept)
+        elif way is Way.ROLL_BACK:
             self._kept.commit_without([self._average.index[one] for one in parameters])
         else:
-            way.undo(self._kept)
+            self._restore_residuals(ways)
         if is_whole and way is Way.ROLL_BACK and self.source._watch is not None:
             self.source._watch.forget()
 
@@ -247,13 +323,11 @@ class DdpParts(SourceParts):
         measures: bool,
         is_unapplied: Callable[[Sequence[int]], bool],
     ) -> None:
-        """Does what Parts does. The exchange is marked only when no part stays open."""
-        before, last = self.open(), self._last()
-        kept = before.intersection(still_open)
-        self._is_mixed = bool(kept) and (self._is_mixed or kept != before)
-        self._passes = {part: self._passes.get(part, 0) + (part in last) for part in kept}
-        if not kept:
+        """Does what Parts does. The exchange keeps its mark only if all parts stay open."""
+        self._earlier = self.open().intersection(still_open)
+        self._copies = {part: self._copies[part] for part in self._earlier & self._copies.keys()}
+        if self._copies or not self._earlier:
             self._kept.mark()
-        self._kept.keeps_copy = keeps_copy and not self._is_mixed
+        self._kept.keeps_copy = keeps_copy
         self._kept.is_unapplied = functools.partial(is_unapplied, range(len(self.parameters)))
         self._average.measure(measures)
