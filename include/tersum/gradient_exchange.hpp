@@ -110,6 +110,9 @@ class GradientExchange {
   /// Says that the program has used the results of all steps so far. If it throws later ones away,
   /// rollback() undoes one open step, and load_copy() any number.
   void mark();
+  /// Says that only of these gradients in the open step. save_committed() and fetch() then include
+  /// that step for them, after which it cannot be undone for them. Never blocks.
+  void mark_only(std::span<const std::size_t> gradients);
   /// While this is on, a commit that would overwrite the marked state copies it to host memory first.
   void keep_copy(bool is_on);
   /// Returns to that copy, on all ranks, and may block as load() does. Error InvalidState without one.

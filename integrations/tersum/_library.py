@@ -273,6 +273,7 @@ _FUNCTIONS = """
     exchange_set_velocity  pointer size pointer
     exchange_get_progress  pointer pointer
     exchange_mark          pointer
+    exchange_mark_only     pointer pointer size
     exchange_keep_copy     pointer int
     exchange_load_copy     pointer
     exchange_hold_deadlines pointer int

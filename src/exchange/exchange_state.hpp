@@ -73,7 +73,9 @@ class ExchangeState : public std::enable_shared_from_this<ExchangeState> {
   Moment moment() const;
   /// What save() gives at a moment of any rank, also if this one is in the next step or has scaled
   /// its residuals since. Nothing if it has yet to end a step. Error if it is further ahead.
-  std::optional<std::vector<std::byte>> save_at(const Moment& moment);
+  /// `applied`: the gradients for which the step after `moment` is committed first, and for good.
+  std::optional<std::vector<std::byte>> save_at(const Moment& moment,
+                                                std::span<const std::size_t> applied);
   /// What this rank would save now if it had these residuals, and no other state, in another plan.
   std::vector<std::byte> checkpoint_of(std::span<const Residual> residuals) const;
   void reset();

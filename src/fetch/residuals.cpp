@@ -1,5 +1,6 @@
 #include "src/fetch/residuals.hpp"
 
+#include <algorithm>
 #include <cmath>
 #include <cstring>
 #include <thread>
@@ -36,11 +37,11 @@ Bytes EarlierState::at_scale(const ExchangePlan& plan, double scale) const {
   return copy;
 }
 
-Bytes saved_at(ExchangeState& exchange, const Moment& moment,
+Bytes saved_at(ExchangeState& exchange, const Moment& moment, Indices applied,
                const std::function<bool()>& is_wanted) {
   require_memory(exchange.saved_bytes());
   for (; is_wanted(); std::this_thread::sleep_for(kPoll))
-    if (auto saved = exchange.save_at(moment)) return std::move(*saved);
+    if (auto saved = exchange.save_at(moment, applied)) return std::move(*saved);
   throw Error(Code::Aborted, "it has not ended that step");
 }
 
@@ -59,13 +60,14 @@ class Residuals::Source {
     earlier_.swap(earlier);
   }
   /// As saved_at(). A state is kept before the exchange leaves it, so one of the two has it.
-  Bytes saved(const Moment& moment, const std::function<bool()>& is_wanted) const try {
-    return saved_at(*now(), moment, is_wanted);
+  Bytes saved(const Moment& moment, Indices applied, const std::function<bool()>& is_wanted) const
+      try {
+    return saved_at(*now(), moment, applied, is_wanted);
   } catch (const Error&) {
     std::unique_lock lock(mutex_);
     const auto earlier = earlier_;
     lock.unlock();
-    if (!earlier || earlier->moment.commits != moment.commits) throw;
+    if (!earlier || !applied.empty() || earlier->moment.commits != moment.commits) throw;
     return earlier->at_scale(now()->plan(), moment.scale);
   }
   /// Lets go of the exchange, so that its last handle ends what is pending.
@@ -98,12 +100,16 @@ void Residuals::open(bool waits_for_commit) {
   const auto read = [source = source_, waits_for_commit](std::string_view question,
                                                          const auto& is_wanted) {
     Moment moment;
-    if (question.size() != sizeof(moment)) LetterReader::refuse();
+    if (question.size() < sizeof(moment) || question.size() % sizeof(std::size_t) != 0)
+      LetterReader::refuse();
     std::memcpy(&moment, question.data(), sizeof(moment));
+    question.remove_prefix(sizeof(moment));
+    std::vector<std::size_t> applied(question.size() / sizeof(std::size_t));
+    std::ranges::copy(question, reinterpret_cast<char*>(applied.data()));
     const auto exchange = source->now();
     while (waits_for_commit && exchange->moment().commits < moment.commits && is_wanted())
       std::this_thread::sleep_for(kPoll);
-    return source->saved(moment, is_wanted);
+    return source->saved(moment, applied, is_wanted);
   };
   fetcher_ = Fetcher::open(communicator, read);
 }
@@ -123,7 +129,7 @@ void Residuals::keep(std::shared_ptr<const EarlierState> earlier) {
 }
 
 States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines,
-                        const EarlierState* earlier) {
+                        const EarlierState* earlier, Indices applied) {
   if (!(factor > 0) || !std::isfinite(factor))
     throw Error(Code::InvalidArgument, "fetch: the factor must be positive");
   const auto exchange = source_->now();
@@ -132,8 +138,9 @@ States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines
   Moment moment = earlier != nullptr ? earlier->moment : exchange->moment();
   moment.scale *= factor;
   States states;
-  states.saved.push_back(earlier != nullptr ? earlier->at_scale(exchange->plan(), moment.scale)
-                                            : saved_at(*exchange, moment, [] { return true; }));
+  states.saved.push_back(earlier != nullptr
+                             ? earlier->at_scale(exchange->plan(), moment.scale)
+                             : saved_at(*exchange, moment, applied, [] { return true; }));
   if (!fetcher_ || fetcher_->rank() != 0) return states;
 
   const int ranks = fetcher_->size();
@@ -148,7 +155,9 @@ States Residuals::fetch(bool is_exact, double factor, const Deadlines& deadlines
                                                                               exchange->plan())));
   try {
     if (!fits_all && !(merges && fits(2))) throw std::bad_alloc();
-    fetcher_->ask({reinterpret_cast<const char*>(&moment), sizeof(moment)}, deadlines);
+    std::string question(reinterpret_cast<const char*>(&moment), sizeof(moment));
+    question.append(reinterpret_cast<const char*>(applied.data()), applied.size_bytes());
+    fetcher_->ask(question, deadlines);
     checkpoint::Merged merged;
     if (merges) merged.add(states.saved[0]);
     for (int rank = 1; rank < ranks; ++rank)

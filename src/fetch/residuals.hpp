@@ -13,8 +13,11 @@ namespace tersum::fetch {
 
 using States = SavedStates;
 
+using Indices = std::span<const std::size_t>;
+
 /// Blocks until this rank has ended the steps before `moment`, and returns its state after those.
-Bytes saved_at(ExchangeState& exchange, const ExchangeState::Moment& moment,
+/// For the gradients `applied`, it includes the next step too.
+Bytes saved_at(ExchangeState& exchange, const ExchangeState::Moment& moment, Indices applied,
                const std::function<bool()>& is_wanted);
 
 /// A state that its exchange has left behind.
@@ -43,8 +46,9 @@ class Residuals {
   /// Answers with `earlier` if rank 0 asks for its moment, until the next call. It may be null.
   void keep(std::shared_ptr<const EarlierState> earlier);
   /// As tersum_exchange_fetch() describes it. `earlier`: to fetch all ranks' states of that moment.
+  /// `applied`: as for saved_at(), without `earlier`.
   States fetch(bool is_exact, double factor, const Deadlines& deadlines,
-               const EarlierState* earlier = nullptr);
+               const EarlierState* earlier = nullptr, Indices applied = {});
   /// As Fetcher::close().
   void close(std::chrono::milliseconds linger) noexcept;
 

@@ -174,6 +174,24 @@ void KeptExchange::mark() {
   unapplied_ = 0;
   counted_step_ = kNoStep;
   set_marked({});
+  const std::lock_guard lock(mutex_);
+  applied_.clear();
+}
+
+void KeptExchange::mark_only(std::span<const std::size_t> gradients) {
+  const auto state = usable();
+  for (const std::size_t gradient : gradients) state->plan().gradient(gradient);  // It may refuse.
+  const std::uint64_t commits = state->moment().commits;
+  const std::lock_guard lock(mutex_);
+  applied_.assign(gradients.begin(), gradients.end());
+  applied_at_ = commits;
+}
+
+std::vector<std::size_t> KeptExchange::applied() const {
+  if (!is_open()) return {};
+  const std::uint64_t commits = usable()->moment().commits;
+  const std::lock_guard lock(mutex_);
+  return commits == applied_at_ ? applied_ : std::vector<std::size_t>();
 }
 
 void KeptExchange::load_copy() {
@@ -214,7 +232,7 @@ KeptExchange::Bytes KeptExchange::save_committed() const {
   runtime::Engine::require_may_block("save_committed");
   if (const auto [earlier, factor] = marked_state(); earlier)
     return earlier->at_scale(state->plan(), earlier->moment.scale * factor);
-  return tersum::fetch::saved_at(*state, state->moment(), [] { return true; });
+  return tersum::fetch::saved_at(*state, state->moment(), applied(), [] { return true; });
 }
 
 void KeptExchange::replace_state(Views saved, ExchangeState::Source source, bool is_read) {
@@ -337,7 +355,7 @@ SavedStates KeptExchange::fetch(const FetchOptions& options) const {
   const tersum::fetch::Deadlines deadlines{options.silence, options.total};
   if (const auto [earlier, factor] = marked_state(); earlier && has_values_)
     return offered_->fetch(options.is_exact, options.factor * factor, deadlines, earlier.get());
-  return offered_->fetch(options.is_exact, options.factor, deadlines);
+  return offered_->fetch(options.is_exact, options.factor, deadlines, nullptr, applied());
 }
 
 void KeptExchange::withdraw_state(std::chrono::milliseconds linger) {

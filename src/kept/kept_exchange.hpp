@@ -44,6 +44,7 @@ class KeptExchange {
   void commit_without(std::span<const std::size_t> gradients);
   void rollback();
   void mark();
+  void mark_only(std::span<const std::size_t> gradients);
   void keep_copy(bool is_on) noexcept { keeps_copy_ = is_on; }
   void load_copy();
   ExchangeProgress progress() const;
@@ -88,6 +89,8 @@ class KeptExchange {
   void set_marked(Marked marked);
   /// Returns the state of `marked_` and its factor.
   std::pair<std::shared_ptr<const tersum::fetch::EarlierState>, double> marked_state() const;
+  /// Returns the gradients of mark_only(), if that step is still open.
+  std::vector<std::size_t> applied() const;
   void copy_before_commit();
   /// Loads states without any effect on what is kept. It marks the result.
   void replace_state(Views saved, ExchangeState::Source source, bool is_read = false);
@@ -110,6 +113,9 @@ class KeptExchange {
   Owed owed_;
 
   Marked marked_;
+  /// The gradients of mark_only(), in the step after `applied_at_` commits.
+  std::vector<std::size_t> applied_;
+  std::uint64_t applied_at_ = 0;
   std::atomic<bool> keeps_copy_ = false, was_used_ = false;
   std::atomic<bool> has_values_ =
       false;  ///< a gradient has been submitted since the last step ended

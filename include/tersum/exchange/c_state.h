@@ -44,6 +44,11 @@ TERSUM_API int tersum_exchange_get_progress(const tersum_exchange_t* exchange,
  * one open step after that, and tersum_exchange_load_copy() any number. */
 TERSUM_API int tersum_exchange_mark(tersum_exchange_t* exchange);
 
+/** Says that only of gradients[count] in the open step. tersum_exchange_save_committed() and
+ * tersum_exchange_fetch() then include that step for them, after which it cannot be undone for them. */
+TERSUM_API int tersum_exchange_mark_only(tersum_exchange_t* exchange, const size_t* gradients,
+                                         size_t count);
+
 /** While `is_on` is 1, a commit that would overwrite the marked state copies it to host memory first. */
 TERSUM_API int tersum_exchange_keep_copy(tersum_exchange_t* exchange, int is_on);
 

@@ -106,7 +106,7 @@ class Parts(abc.ABC):
         """Waits for the gradients in flight, if the program cannot tell that from not waiting."""
 
     def note_applied(self, parts: set[int]) -> None:  # noqa: B027
-        """Lets saves include the last pass of these parts, if they share an exchange with others."""
+        """Lets saves include the last pass of these parts, if others share their exchange."""
 
     def magnitude(self, part: int) -> float | None:
         """Returns the largest magnitude that a pass has left in the part, if it was measured."""

@@ -35,6 +35,13 @@ int tersum_exchange_mark(tersum_exchange_t* exchange) {
   return with(exchange, [](GradientExchange& kept) { kept.mark(); });
 }
 
+int tersum_exchange_mark_only(tersum_exchange_t* exchange, const size_t* gradients, size_t count) {
+  return with(exchange, [&](GradientExchange& kept) {
+    if (count > 0) required(gradients, "gradients");
+    kept.mark_only({gradients, count});
+  });
+}
+
 int tersum_exchange_keep_copy(tersum_exchange_t* exchange, int is_on) {
   return with(exchange, [&](GradientExchange& kept) { kept.keep_copy(is_on != 0); });
 }

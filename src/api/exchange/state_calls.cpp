@@ -10,6 +10,9 @@ void GradientExchange::commit_without(std::span<const std::size_t> gradients) {
 void GradientExchange::mark() {
   exchange_->mark();
 }
+void GradientExchange::mark_only(std::span<const std::size_t> gradients) {
+  exchange_->mark_only(gradients);
+}
 void GradientExchange::keep_copy(bool is_on) {
   exchange_->keep_copy(is_on);
 }

@@ -42,19 +42,23 @@ ExchangeState::Moment ExchangeState::moment() const {
   return {committed_steps_, step_, scale_};
 }
 
-std::optional<std::vector<std::byte>> ExchangeState::save_at(const Moment& moment) {
+std::optional<std::vector<std::byte>> ExchangeState::save_at(const Moment& moment,
+                                                             std::span<const std::size_t> applied) {
   require_usable();
   const auto require_not_past = [&] {
     if (committed_steps_ > moment.commits)
       throw Error(Code::InvalidState, "its training has continued");
   };
+  const auto is_step_done = [&] {
+    return submitted_count_ == works_.size() && have_succeeded(works_);
+  };
   std::unique_lock lock(mutex_);
   require_not_past();
+  if (!applied.empty() && (committed_steps_ < moment.commits || !is_step_done()))
+    return std::nullopt;
   if (!have_succeeded(earlier_)) return std::nullopt;
   if (committed_steps_ < moment.commits) {
-    const bool lacks_commit =
-        committed_steps_ + 1 == moment.commits && submitted_count_ == works_.size();
-    if (!lacks_commit || !have_succeeded(works_)) return std::nullopt;
+    if (committed_steps_ + 1 != moment.commits || !is_step_done()) return std::nullopt;
     // The other rank has committed this step, so all will. The caller may still wait for it.
     rounds_->begin(round_ + 1);
   }
@@ -62,6 +66,13 @@ std::optional<std::vector<std::byte>> ExchangeState::save_at(const Moment& momen
   rounds_->settle();
   lock.lock();
   require_not_past();
+  if (!applied.empty() && !is_step_done()) return std::nullopt;
+  for (const std::size_t gradient : applied) {
+    plan_->gradient(gradient);  // It may refuse.
+    for (CompressorState* state : {memory_->state(gradient), memory_->reducer_state(gradient)})
+      if (state != nullptr) state->commit();
+    memory_->velocities().commit(gradient);
+  }
   return saved_as(moment.step, moment.scale / (committed_steps_ == moment.commits ? scale_ : 1));
 }
 

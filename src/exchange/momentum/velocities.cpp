@@ -43,8 +43,12 @@ void Velocities::subtract(std::size_t index, void* result, Stream stream) {
 }
 
 void Velocities::commit() noexcept {
-  for (Entry& one : entries_)
-    if (std::exchange(one.is_written, false)) one.last.swap(one.next);
+  for (std::size_t index = 0; index < entries_.size(); ++index) commit(index);
+}
+
+void Velocities::commit(std::size_t index) noexcept {
+  Entry& one = entries_[index];
+  if (std::exchange(one.is_written, false)) one.last.swap(one.next);
 }
 
 void Velocities::rollback() noexcept {

@@ -27,6 +27,7 @@ class Velocities {
   void subtract(std::size_t index, void* result, Stream stream);
   /// The results of the step become the last ones.
   void commit() noexcept;
+  void commit(std::size_t index) noexcept;
   void rollback() noexcept;
   void rollback(std::size_t index) noexcept { entries_[index].is_written = false; }
 

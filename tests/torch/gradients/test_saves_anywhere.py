@@ -136,6 +136,43 @@ def test_a_signal_inside_the_optimizers_step_saves_the_residuals_of_that_step(ma
     run_ranks(saves_inside_the_update, make, backend="gloo", hosts="ab")
 
 
+def saves_like_a_gan(rank, is_saving):
+    """Each optimizer applies its part of a pass, and the other part is cleared."""
+    front, files, total = Ddp(), [], torch.zeros(2, saves_anywhere.SIZE)
+    optimizers = [torch.optim.SGD([one], 1.0) for one in front.model.parameters()]
+    del front.optimizer
+    for number in range(6):
+        front.model.zero_grad()
+        front.model(saves_anywhere.gradient(number, rank.rank), lambda: None).backward()
+        time.sleep(0.1 * (rank.rank == number // 2 % 2))
+        optimizers[number % 2].step()
+        total[number % 2] += sum(saves_anywhere.gradient(number, r) for r in (0, 1))[number % 2] / 2
+        if is_saving and number > 1:
+            files.append((None if rank.rank else own_file(optimizers[0]), total + front.weights()))
+    dist.barrier()
+    weights = front.weights()
+    front.close()
+    for file, owed in files:
+        resumes_with(DdpOfTwoOptimizers, file, owed)
+    return weights
+
+
+class DdpOfTwoOptimizers(Ddp):
+    def file_for_resume(self, own):
+        state = torch.load(io.BytesIO(super().file_for_resume(own)))
+        state["param_groups"][0]["params"].append(1)
+        torch.save(state, file := io.BytesIO())
+        return file.getvalue()
+
+
+def compares_gans(rank):
+    assert torch.equal(saves_like_a_gan(rank, False), saves_like_a_gan(rank, True))
+
+
+def test_a_save_has_the_applied_part_of_a_pass_and_not_the_part_that_will_be_cleared():
+    run_ranks(compares_gans, backend="gloo", hosts="ab")
+
+
 def saves_a_kept_state(rank):
     loop = Loop(front := Ddp(), rank, seed=0, chance=0)
     loop.letters, front.close, kept = "bszbsz", lambda: None, front.optimizer.state_dict()

@@ -13,7 +13,7 @@ import torch
 
 import tersum
 from tersum import _beside, _devices
-from tersum._exchange import kept
+from tersum._exchange import kept, marks
 from tersum._exchange.checkpoint import about
 from tersum._exchange.fetch import hand_out
 from tersum._loops import ROWS, LoopWatch, Owed, Parts
@@ -257,7 +257,7 @@ class OptimizerPlan(Plan):
         with self.early.paused():
             holds = not is_snapshot and self._is_undecided()
             if holds and any(p.exchange.remembers and p.exchange.lacks_mark for p in self.parts):
-                warnings.warn(kept.LACKS_MARK, stacklevel=2)
+                warnings.warn(marks.LACKS_MARK, stacklevel=2)
             for part in self.parts:
                 with part.holding_step(holds or self._is_sending(part)):
                     is_local = not (fetches and part.exchange.is_stateful)

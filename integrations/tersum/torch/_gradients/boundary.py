@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from ... import _torch_private
-from ..._exchange.kept import LACKS_MARK
+from ..._exchange.marks import LACKS_MARK
 from ..._library import Error
 from ..._loops import LoopWatch
 from ..._output import Log
