@@ -147,6 +147,18 @@ def test_a_round_that_another_rank_has_left_is_made_after_the_resume(job):
     job(from_a_failed_round, saves, **options)
 
 
+def without_common_rounds(_):
+    run = Run("adpsgd").train(1, 1)
+    with pytest.raises(RuntimeError, match=r"cannot be saved.*call average\(\), save the model"):
+        run.save()
+    assert saves_in(run.owner.statistics, run.save)
+    run.owner.average()
+
+
+def test_a_method_without_checkpoints_refuses_a_save_unless_a_signal_forces_it(job):
+    job(without_common_rounds, group_timeout=30)
+
+
 def momenta_in(saved):
     return [one["momenta"].tolist() for one in torch.load(io.BytesIO(saved))[1]["tersum"]["0"]]
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from ..._library import PeerLost, Timeout
-from .. import _replicas
+from .. import _agreement, _replicas
 from .part import Part
 from .resumed import ResumedOptimizers
 from .roll_call import Answer, Event, RollCall
@@ -49,6 +49,7 @@ class Rounds:
         self.optimizers = ResumedOptimizers(communicator)
         self._roll_call = RollCall(communicator)
         self._is_async = is_async(method)
+        self.refuses_saves = self._is_async and not _agreement.is_attached()
         self._retired: collections.Counter[str] = collections.Counter()
 
     # ---- the parts ----

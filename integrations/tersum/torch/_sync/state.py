@@ -31,7 +31,16 @@ def _checksum(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def save(rounds: Rounds, key: str, loaded: set[torch.Tensor]) -> dict[str, Any]:
-    """Returns the result of _whole(), or with a warning an empty entry if that fails."""
+    """Returns the result of _whole(), or with a warning an empty entry if that fails.
+
+    Raises RuntimeError if the program has chosen a method that has no checkpoints, unless a signal
+    forces the save.
+    """
+    if rounds.refuses_saves and not _interruptions.is_urgent():
+        raise RuntimeError(
+            f'the state of "{rounds.method}" cannot be saved, because its ranks meet at any time: '
+            "call average(), save the model, and start a new run from it"
+        )
     if rounds.loading is not None:  # A signal has interrupted load().
         return {key: rounds.loading}
     saved = boundary.attempt(lambda: _whole(rounds, key, loaded), "")
