@@ -22,6 +22,7 @@ from engines import (
     weights,
 )
 from linked_hosts import link_bytes, run_on_hosts
+from tersum.torch._compress import reducer_of
 
 pytestmark = [
     pytest.mark.on_gpus,
@@ -105,6 +106,8 @@ def refuses_what_would_lack_sums():
         deepspeed().utils.safe_get_local_grad(ours.module.middle.weight)
     with pytest.raises(RuntimeError, match="between the micro-batches"):
         tersum.torch.state_dict(ours)
+    with pytest.raises(RuntimeError, match="Run the last micro-batch before you close"):
+        reducer_of(ours).close()
 
 
 def refuses_what_loses_micro_batches():

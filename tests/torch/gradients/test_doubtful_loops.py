@@ -316,7 +316,7 @@ def test_ddp_keeps_the_residuals_if_only_a_part_of_several_passes_is_cleared(job
 def cleared_with_momentum(run):
     """The momentum returns to the optimizer when the third false pass begins."""
     run.play("zbs" * 4 + "zxxxzbs")
-    assert run.weights()[::2].norm() < 0.02 * run.weights().norm()
+    assert not (run.reducer.has_state or run.weights()[::2].any())
 
 
 def giving_momentum_back(rank):
@@ -346,13 +346,14 @@ def owing(rank):
     run = Run(rank, spec="sign+ef", make=lambda one: sgd(one, momentum=0.5), is_given=True)
     run.play("zbs" * 2)
     step_again(run)
-    run.play("zbs")
-    run.reducer.state_dict()
+    run.play("zbsz")
+    (0 * run.loss()).backward()
+    run.play("s")
+    assert not any(one.grad.any() for one in run.parameters)
 
 
-def test_one_update_delivers_all_so_that_a_checkpoint_lacks_nothing(job, capfd):
+def test_one_update_delivers_all_so_that_a_checkpoint_lacks_nothing(job):
     job(owing)
-    assert "lacks the last residuals" not in capfd.readouterr().err
 
 
 def resuming(rank):
