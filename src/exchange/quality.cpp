@@ -46,10 +46,15 @@ std::unique_ptr<QualitySampler> QualitySampler::make(const ExchangePlan& plan,
                                                      ExchangeMemory& memory, QualityRecord& record,
                                                      bool has_metrics, const Logger* log) {
   if (!has_metrics && !plan.counts_steps) return nullptr;
-  std::unique_ptr<QualitySampler> made(
-      new QualitySampler(plan, memory, record, has_metrics, plan.counts_steps ? log : nullptr));
-  if (made->parameters_.empty()) made.reset();
-  return made;
+  try {
+    std::unique_ptr<QualitySampler> made(
+        new QualitySampler(plan, memory, record, has_metrics, plan.counts_steps ? log : nullptr));
+    if (made->parameters_.empty()) made.reset();
+    return made;
+  } catch (const Error& error) {  // The other ranks would not hear of it, and no result needs it.
+    if (error.code() != Code::OutOfMemory) throw;
+    return nullptr;
+  }
 }
 
 QualitySampler::QualitySampler(const ExchangePlan& plan, ExchangeMemory& memory,

@@ -64,6 +64,21 @@ class Told final : public StreamListener {
   std::function<void(const Status&)> function_;
 };
 
+/// Calls `prepare`, and throws on all ranks if it fails on one, so that all fall back together.
+void on_all_ranks(Session& session, const std::shared_ptr<Group>& group, const auto& prepare) {
+  std::exception_ptr error;
+  try {
+    prepare();
+  } catch (...) {
+    error = std::current_exception();
+  }
+  const bool agreed = agree(session, group, !error);
+  if (error) std::rethrow_exception(error);
+  if (!agreed)
+    throw Error(Code::OutOfMemory,
+                "another rank could not prepare its gradient exchange on its GPU; it says why");
+}
+
 }  // namespace
 
 gpu::DeviceCompressorState* device_state_of(CompressorState* state) noexcept {
@@ -178,8 +193,10 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
         "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
   const gpu::DeviceGuard guard(device_);
   if (needs.looks_at_results) {  // There is state, which rank 0 may fetch at any time.
-    nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
-    gpu::prepare_reads();
+    on_all_ranks(session_, group_, [this] {
+      nonfinite_ = gpu::PinnedBuffer(sizeof(std::uint32_t));
+      gpu::prepare_reads();
+    });
   }
   if (hosts.hosts() == 1 && needs.all_reduces) {
     // Kernels that wait for peers need one order on all ranks. Only one exchange can keep to it, and
@@ -211,9 +228,8 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
                              std::span<const std::shared_ptr<const SliceJob>> warmup,
                              std::size_t credit_bytes) {
   const gpu::DeviceGuard guard(device_);
-  std::exception_ptr error;
   SharedDevice::ScratchPools former;  // To free them waits for streams, so that comes last.
-  try {
+  on_all_ranks(session_, group_, [&] {
     make_room_for_messages(jobs, credit_bytes);
     make_room_for_messages(warmup, credit_bytes);
     std::vector<SliceMemory> slices;
@@ -221,14 +237,7 @@ void ExchangeDevice::prepare(std::span<const std::shared_ptr<const SliceJob>> jo
     for (const auto& job : warmup) slices.push_back(memory_of(*job));
     former = shared_->reserve_device(this, MemoryDemand::of(std::move(slices), credit_bytes));
     session_.run_on_engine([&] { shared_->swap_scratch(former); });
-  } catch (...) {
-    error = std::current_exception();
-  }
-  const bool agreed = agree(session_, group_, !error);
-  if (error) std::rethrow_exception(error);
-  if (!agreed)
-    throw Error(Code::OutOfMemory,
-                "another rank could not prepare its gradient exchange on its GPU; it says why");
+  });
 }
 
 /// It follows the paths of exchange().
