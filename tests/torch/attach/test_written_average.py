@@ -1,22 +1,15 @@
 """Under TERSUM_TORCH_SYNC, the weights that a program writes are the ranks' average."""
 
 import copy
-import io
 import multiprocessing.util
 import os
 import pickle
-import subprocess
-import sys
 import time
 
-import numpy
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from ports import free_port
-from rank_processes import run_ranks
-from tersum.torch import _launcher
 from tersum.torch._attach import attachment_of
 from tersum.torch._attach.average import replicas
 from tersum.torch._checkpoints import carrier
@@ -32,58 +25,7 @@ from torch.distributed.checkpoint.state_dict import (
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
-
-RANKS = 3
-
-
-def run(function, *arguments, method="diloco:steps=100", backend="gloo", ranks=RANKS):
-    options = {"backend": backend, "environment": {"TERSUM_TORCH_SYNC": method}}
-    return run_ranks(
-        _rank, function, arguments, ranks=ranks, group_timeout=30, timeout=60, **options
-    )
-
-
-def _rank(rank, function, arguments):
-    replicas.PATIENCE = 600  # No test may need it to end, unless it says so.
-    _launcher.install()
-    return function(rank.rank, *arguments)
-
-
-class Run:
-    """In each step, rank r adds 3 to weight r."""
-
-    def __init__(self, rank):
-        self.rank, self.model = rank, nn.Sequential(nn.Linear(RANKS, 1, bias=False))
-        nn.init.zeros_(self.model[0].weight)
-        self.ddp = DistributedDataParallel(self.model)
-        self.optimizer = torch.optim.SGD(self.ddp.parameters(), lr=3)
-
-    def train(self, steps):
-        for _ in range(steps):
-            self.optimizer.zero_grad()
-            self.ddp(-torch.eye(RANKS)[self.rank]).sum().backward()
-            self.optimizer.step()
-
-    def own(self, steps):
-        return [3 * steps * (one == self.rank) for one in range(RANKS)]
-
-    def live(self):
-        return values(self.model.state_dict())
-
-
-def through_a_file(value, **options):
-    torch.save(value, file := io.BytesIO(), **options)
-    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
-
-
-def through_numpy(state):
-    numpy.savez(file := io.BytesIO(), **{key: one.cpu().numpy() for key, one in state.items()})
-    return dict(numpy.load(io.BytesIO(file.getvalue())))
-
-
-def values(state):
-    (weight,) = state.values()
-    return weight[0].tolist()
+from written_support import RANKS, Run, replicas_of, run, through_a_file, through_numpy, values
 
 
 def in_all_ways(rank):
@@ -184,100 +126,6 @@ def on_each_rank(rank):
 def test_all_ranks_that_write_get_the_average_and_other_weights_stay(capfd):
     run(on_each_rank)
     assert "the saved weights" not in capfd.readouterr().err
-
-
-def without_the_first_rank(rank, writers):
-    job = Run(rank)
-    for step in range(1, 4):
-        job.train(1)
-        if rank in writers:
-            for way in through_a_file, through_numpy:
-                assert values(way(job.model.state_dict())) == [step] * RANKS
-        dist.barrier()
-        assert job.live() == job.own(step)
-    if rank in writers:
-        nn.init.ones_(job.model[0].weight)  # as if it had swapped a moving average in
-        assert values(through_a_file(job.model.state_dict())) == [1] * RANKS
-    dist.barrier()
-
-
-@pytest.mark.parametrize("writers", [[2], [1, 2]])
-def test_ranks_that_write_without_rank_0_get_the_average(writers, capfd):
-    run(without_the_first_rank, writers)
-    assert "the saved weights" not in capfd.readouterr().err
-
-
-def behind_rank_0(rank, folder):
-    """Rank 0 has come to the round of step 4 when the last rank writes step 2."""
-    job, store = Run(rank), dist.FileStore(str(folder / "store"))
-    # This hook comes before that of sync().
-    job.optimizer.register_step_post_hook(lambda *_: store.set(str(job.live()), ""))
-    job.train(2)
-    if rank == 2:
-        store.wait([str([12.0, 0.0, 0.0])])
-        assert values(through_a_file(job.model.state_dict())) == [4, 2, 2]
-    job.train(2)
-    assert job.live() == [4] * RANKS
-
-
-def test_a_rank_0_that_is_ahead_of_such_a_writer_adds_its_further_steps(tmp_path, capfd):
-    run(behind_rank_0, tmp_path, method="local:steps=4")
-    assert "the saved weights" not in capfd.readouterr().err
-
-
-LAST_LINE = """
-import sys, time, torch, torch.distributed as dist
-dist.init_process_group("gloo")
-rank, model = dist.get_rank(), torch.nn.Linear(2, 1, bias=False)
-torch.nn.init.zeros_(model.weight)
-ddp = torch.nn.parallel.DistributedDataParallel(model)
-optimizer = torch.optim.SGD(ddp.parameters(), lr=2)
-for _ in range(5):
-    optimizer.zero_grad()
-    ddp(-torch.eye(2)[rank]).sum().backward()
-    optimizer.step()
-dist.destroy_process_group()
-if rank == 1:
-    time.sleep(2)  # Rank 0 comes to its exit first.
-    torch.save(model.state_dict(), sys.argv[1])
-"""
-
-
-def test_rank_0_stays_for_a_write_in_the_last_line_of_another_rank(tmp_path):
-    (script := tmp_path / "script.py").write_text(LAST_LINE)
-    common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
-    common = {**os.environ, **common, "TERSUM_TORCH_SYNC": "diloco:steps=100"}
-    command = [sys.executable, "-m", "tersum.torch", script, tmp_path / "model"]
-    ranks = [subprocess.Popen(command, env={**common, "RANK": str(one)}) for one in range(2)]
-    try:
-        assert [one.wait(120) for one in ranks] == [0, 0]
-    finally:
-        for one in ranks:
-            one.kill()
-    assert values(torch.load(tmp_path / "model")) == [5, 5]
-
-
-def replicas_of(job):
-    return attachment_of(job.ddp).handle.written._replicas[False]
-
-
-def with_the_best_of_the_last_rank(rank):
-    job = Run(rank)
-    job.train(2)
-    best = copy.deepcopy(job.model.state_dict()) if rank == 2 else None
-    if rank < 2:  # They have passed the copy, and are still in its step.
-        work = dist.barrier(async_op=True)
-        while not replicas_of(job)._kept:
-            time.sleep(0.01)
-    job.train(3)
-    (work if rank < 2 else dist.barrier(async_op=True)).wait()
-    if best:
-        assert values(through_a_file(best)) == [2] * RANKS
-    dist.barrier()
-
-
-def test_a_copy_that_only_another_rank_keeps_is_written_as_the_average_of_its_step():
-    run(with_the_best_of_the_last_rank)
 
 
 COPIES = [
