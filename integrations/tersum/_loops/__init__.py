@@ -192,13 +192,19 @@ class LoopWatch:
         """Whether a GradScaler has skipped the optimizer step of all open passes."""
         return self.may_undo and self._parts.open() <= self._evidence.skipped
 
-    def note_save(self) -> None:
-        """Says so if a checkpoint lacks what drop_state() still has to deliver."""
-        if (delivery := self._delivery) is not None and not delivery.is_done:
-            Log().warning(
-                "tersum: this checkpoint lacks the last residuals, which the next updates deliver, "
-                "because the model has just given up error feedback. To keep them, save again later"
-            )
+    def owed(self) -> dict[Tensor, Tensor]:
+        """Returns what drop_state() has yet to deliver, by parameter. Any thread may call it."""
+        return {} if (delivery := self._delivery) is None else delivery.unapplied()
+
+    def load_owed(self, owed: dict[Tensor, Tensor]) -> None:
+        """Goes on as a run that has saved this result of owed(): without state. Collective."""
+        if not self._parts.can_drop_state():
+            return
+        if not self.has_state and self._delivery is None:
+            self._listen_to_loop()
+        self.drop_state("its checkpoint is of the step in which it gave that up" * self.has_state)
+        assert self._delivery is not None
+        self._delivery.replace(owed)
 
     def follows_updates(self) -> bool:
         """Returns whether it knows which backward passes have been applied."""

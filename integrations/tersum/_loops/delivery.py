@@ -46,6 +46,14 @@ class Delivery:
         """Whether nothing is owed any more."""
         return not self._owed
 
+    def unapplied(self) -> dict[Tensor, Tensor]:
+        """Returns what no update has begun to apply, by parameter. Any thread may call it."""
+        return {one: its for one, its in list(self._owed.items()) if one not in self._added}
+
+    def replace(self, owed: dict[Tensor, Tensor]) -> None:
+        """Owes an earlier result of unapplied() in place of all else."""
+        self._owed = owed
+
     def begin_pass(self) -> None:
         """Notes a backward pass whose gradients are exchanged."""
         self._due, self._added = {one for one in self._owed if one.requires_grad}, set()

@@ -82,6 +82,26 @@ def test_a_freed_optimizer_does_not_fail_a_backward_pass(job):
     run(job, outlives_its_optimizer)
 
 
+def saves_after_a_doubt(rank):
+    loop = Loop(front := Horovod(), rank, seed=0, chance=0)
+    loop.letters = "bszbszx"
+    loop.run()
+    front.optimizer.zero_grad()
+    for parameter in front.model.parameters():
+        parameter.data.add_(1)  # as an update by hand
+    front.model(torch.zeros(2, saves_anywhere.SIZE), lambda: None).backward()
+    front.optimizer.synchronize()
+    assert not front.optimizer._reducer.plan.watch.has_state
+    torch.save(front.optimizer.state_dict(), file := io.BytesIO())
+    delivered = saves_anywhere.delivered_after_resume(Horovod(), file.getvalue())
+    assert loop.owed.any()
+    torch.testing.assert_close(delivered, loop.owed, rtol=0, atol=1e-4)
+
+
+def test_a_save_has_what_is_still_owed_after_a_doubt(job):
+    run(job, saves_after_a_doubt)
+
+
 def anywhere(rank, seed):
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "the checkpoint")

@@ -368,6 +368,24 @@ def test_a_state_from_after_the_doubt_loads(job):
     job(resuming)
 
 
+def resuming_before_the_delivery(rank):
+    for kind in "ddp", "fsdp2", "fsdp1", "original":
+        first = Run(rank, kind, TOPK)
+        before = first.play("zbs" * 3)
+        step_again(first)
+        first.play("zxz")
+        second = Run(rank, kind, TOPK)
+        second.reducer.load_state_dict(pickled(first.reducer.state_dict()))
+        second.count, start = first.count, second.weights()
+        torch.testing.assert_close(
+            second.play("bs") - start, first.play("bs") - before, rtol=0, atol=0.05
+        )
+
+
+def test_a_state_has_what_is_still_owed(job):
+    job(resuming_before_the_delivery)
+
+
 def refusing(rank):
     with pytest.raises(Doubt, match=r"several optimizer steps.*preset:lean"):
         Run(rank, spec="dgc", is_given=True).play("bsszb")

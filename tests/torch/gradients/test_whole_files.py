@@ -126,21 +126,26 @@ def test_a_run_may_begin_or_cease_to_scale_its_loss(kind):
 # ---- without state ----
 
 
-def saves_around_a_doubt(rank):
-    one = Run().train()
-    one.model(data(rank.rank, 0)).backward()
+def saves_around_a_doubt(rank, kind):
+    one = Run(kind).train(STEPS - 1)
+    one.model(data(rank.rank, STEPS - 1)).backward()
     one.optimizer.step()
+    one.optimizer.param_groups[0]["lr"] = 0
     one.optimizer.step()  # on the same pass
+    one.optimizer.param_groups[0]["lr"] = 1
     one.optimizer.zero_grad()
-    one.model(data(rank.rank, 1)).backward()
+    one.model(0 * data(rank.rank, 0)).backward()
+    files = []
     for _ in range(2):  # Only the first save comes before the delivery.
-        of_rank_0(one.state)
-        one.train(1)
+        files.append(of_rank_0(one.state) if kind == "ddp" else copy.deepcopy(one.state()))
+        one.optimizer.step()
+    return [Run(kind, load=lambda new, its=file: new.load(its)).has_all_of(2) for file in files]
 
 
-def test_a_save_says_that_it_lacks_what_is_still_owed(capfd):
-    run(saves_around_a_doubt)
-    assert capfd.readouterr().err.count("lacks the last residuals") == 1
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+def test_a_save_has_what_is_still_owed_after_a_doubt(kind, capfd):
+    assert run(saves_around_a_doubt, kind) == [[[True, True]] * 2] * 2
+    assert "lacks" not in capfd.readouterr().err
 
 
 # ---- walks ----

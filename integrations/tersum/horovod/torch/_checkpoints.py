@@ -42,6 +42,7 @@ class Residuals(NamedTuple):
     scale: float = 0.0  # the loss scale that the state has, or 0 if that is unknown
     names: Sequence[str] = ()  # of the planned parameters, also of those that are frozen now
     is_stateless: bool = False  # in a snapshot: the model has gone on without state
+    owed: dict[str, torch.Tensor] | None = None  # what such a model has yet to deliver
 
     def states_of(self, exchange: int) -> list[torch.Tensor]:
         """Returns all states that it has of the exchange with this index."""
@@ -82,8 +83,6 @@ def _steps_of(optimizer: Any) -> int:
 def _states_of(plan: Any, fetches: bool) -> list[dict[str, Any]]:
     # Without PyTorch's process group, a distributed checkpoint is the work of this rank alone.
     is_alone = not (torch.distributed.is_available() and torch.distributed.is_initialized())
-    if plan.watch is not None and not is_snapshot():
-        plan.watch.note_save()
     return [{**plan.save(is_snapshot(), fetches or is_alone)._asdict(), "rank": plan.rank}]
 
 
@@ -134,7 +133,7 @@ def _joined(states: Sequence[Mapping[str, Any]] | None, rank: int) -> Residuals 
     if not states:
         return None
     ordered = sorted(states, key=lambda one: (not any(one["fetched"]), one["rank"] != rank))
-    first, *others = (Residuals(*map(one.__getitem__, Residuals._fields)) for one in ordered)
+    first, *others = (Residuals(**{k: one[k] for k in one if k != "rank"}) for one in ordered)
     if any(first.fetched) or not others:
         return first
     indices = range(len(first.exchanges))

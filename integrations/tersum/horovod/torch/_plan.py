@@ -94,6 +94,7 @@ class OptimizerPlan(Plan):
         self.loaded: Residuals | None = None  # what the next step goes on from
         self._lacks_residuals = False  # It has loaded a state without any.
         self.held: dict[str, torch.Tensor] = {}  # see Residuals
+        self._owed: dict[str, torch.Tensor] | None = None  # loaded, until there is a watch
         self.watch: LoopWatch | None = None
         self.loss_scale = LossScale()
         self.loss_scale.listen(self.is_spec)
@@ -149,10 +150,19 @@ class OptimizerPlan(Plan):
         self._include(wanted)
         if self.identity != identity:
             self._follow_loop()
+        owed, self._owed = self._owed, None
+        if owed and self.watch is not None:
+            named = {name: one for one, name in self._names().items() if name in owed}
+            fitting = (name for name, one in named.items() if one.numel() == owed[name].numel())
+            self.watch.load_owed({named[name]: owed[name] for name in fitting})
+            self.watch.judge(None)
+
+    def _names(self) -> dict[torch.Tensor, str]:
+        return {one: name for part in self.parts for one, name in _names_in(part).items()}
 
     def _follow_loop(self) -> None:
         """Watches the loop and its loss scale, as far as the new exchanges need that."""
-        self._model.parameters = [[one for part in self.parts for one in _names_in(part)]]
+        self._model.parameters = [list(self._names())]
         if self.watch is not None:
             self.watch.note_parameters()
             if self.watch.has_state:
@@ -264,7 +274,8 @@ class OptimizerPlan(Plan):
                     saved: Sequence[Any] = [part.exchange.save()] if is_local else part.fetch()
                     velocities.update(velocities_of(part.exchange))
                 states.append([torch.frombuffer(one, dtype=torch.uint8) for one in saved])
-        first = about(as_bytes(states[0][0]))
+        first, names = about(as_bytes(states[0][0])), self._names()
+        owed = self.watch.owed() if self.watch is not None else {}
         return Residuals(
             first.size,
             first.step,
@@ -277,6 +288,7 @@ class OptimizerPlan(Plan):
             scale=self.parts[0].exchange.loss_scale or 0.0,
             names=[name for part in self.parts for name in part.names.values()],
             is_stateless=is_snapshot and self.is_stateless,
+            owed={names[one]: values for one, values in owed.items()} or None,
         )
 
     def _rebuild(self, sources: Sequence[Any], wanted: Sequence[Any]) -> None:
@@ -307,7 +319,7 @@ class OptimizerPlan(Plan):
             self._load(part.exchange, saved, common, are_snapshots and not is_exact)
         sizes = {one.name: math.prod(one.shape) for one in sources}
         self.held = {k: one for k, one in common.held.items() if sizes.get(k) == one.numel()}
-        self.loaded = None
+        self.loaded, self._owed = None, common.owed
         self._lacks_residuals &= holder < 0 or are_snapshots
         if common.is_stateless and common.is_snapshot:
             self._model.drop_state()

@@ -14,6 +14,7 @@ from .. import _agreement, _compress, _groups, _interruptions, _replicas, _sync
 from .._checkpoints.entry import FORMAT, require_known_format
 from .._gradients import boundary
 from .._gradients.forward import Hook, weakly
+from .._gradients.owed import may_owe
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
 from .._gradients.zero.checkpoints import catch_up
@@ -79,7 +80,7 @@ class Attachment:
     @property
     def has_state(self) -> bool:
         """Whether checkpoints need more than the step number, as with sync() or residuals."""
-        return bool(self.options.sync or self.handle.has_state)
+        return bool(self.options.sync or self.handle.has_state or may_owe(self.handle._source))
 
     @property
     def has_sent_gradients(self) -> bool:
@@ -212,14 +213,6 @@ class Attachment:
         """
         return _groups.gather(self._backends, value)
 
-    def obstacle(self) -> str:
-        """Returns why save() cannot return this rank's state now, or "" if it can."""
-        if self.options.sync:
-            return boundary.SIGNAL * _interruptions.is_inside_update()
-        if not self.has_state:
-            return ""
-        return str(self.handle._boundary.obstacle(self.handle._source))
-
     def _step_to_save(self) -> int:
         """Returns a stateless compressor's step number. After a signal, that of the weights."""
         if self._lacks_step:
@@ -231,7 +224,7 @@ class Attachment:
     def save(self, with_optimizers: bool = True) -> State | str:
         """Returns this rank's state for a framework's checkpoint, or the reason why it has none.
 
-        It has none inside an update, or if a rank is lost. Pass the reason to warn_of_checkpoint().
+        It has none if a rank is lost. Pass the reason to warn_of_checkpoint().
         Under sync() that is the state of sync() and this rank's weights. Otherwise it is the
         residuals, or only the step number if the compressor is stateless. While states from
         load_later() are still waiting, it returns this rank's one of those.
@@ -244,7 +237,7 @@ class Attachment:
             handle = self.handle
             saved: State | str = handle._boundary.read(handle._source, lambda: self._state(False))
             return saved
-        return boundary.attempt(lambda: self._state(with_optimizers), self.obstacle())
+        return boundary.attempt(lambda: self._state(with_optimizers), "")
 
     def _state(self, with_optimizers: bool) -> State:
         """Implements save() between steps."""

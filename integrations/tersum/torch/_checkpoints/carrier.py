@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from ... import _optimizers, _patches
 from ..._placeholders import Saver, distributed
 from .. import _groups
-from .._gradients import boundary
+from .._gradients import boundary, owed
 from .._gradients.forward import weakly
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
@@ -264,9 +264,11 @@ class Carrier:
         owner = self.owner
         origins = [(state["rank"], state["size"]) for state in states or ()]
         is_own = origins == [(owner.rank, owner.size)]
-        is_whole = bool(origins) and (
-            len(origins) == origins[0][1] or all("step" in s for s in states or ())
+        is_common = all(  # to all ranks
+            "step" in one or (owner.is_replicated and owed.is_in(one.get("exchange", {})))
+            for one in states or ()
         )
+        is_whole = bool(origins) and (len(origins) == origins[0][1] or is_common)
         step = states[0].get("step") if states else None  # of a compressor without state
         has_residuals = any(map(replicas.has_residuals, states or ()))
         found = owner.all_gather([states is not None, is_own, is_whole, step, has_residuals])

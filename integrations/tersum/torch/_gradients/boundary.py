@@ -22,8 +22,8 @@ from ..._library import Error
 from ..._loops import LoopWatch
 from ..._output import Log
 from .. import _interruptions
+from . import owed, turns
 from . import state as _state
-from . import turns
 from .scales import Scales
 
 _Saved = TypeVar("_Saved")
@@ -86,7 +86,7 @@ class Boundary:
     def obstacle(self, source: Any) -> str:
         """Returns why the Source's state cannot be saved now, or "" if it can."""
         watch, is_engine = self.watch(), getattr(source, "applied_steps", None) is not None
-        if is_engine or (watch is not None and watch.follows_updates()):
+        if is_engine or owed.may_owe(source) or (watch is not None and watch.follows_updates()):
             return ""
         return obstacle(source, lambda: self.unapplied(source))
 
@@ -113,8 +113,6 @@ class Boundary:
                 kept.holds_step = False
         if any(kept.lacks_mark for kept in held):
             log.warning(LACKS_MARK)
-        if watch is not None:
-            watch.note_save()
 
     def read(self, source: Any, save: Callable[[], _Saved]) -> _Saved | str:
         """Returns what save() reads of the Source's last applied update, or why it cannot."""
@@ -154,10 +152,11 @@ class Boundary:
             has_overflowed = (watch := self.watch()) is not None and watch.is_skipped
             if scales is not None and (has_overflowed or not self.unapplied_passes(source)):
                 scales.follow(with_clipping=False)  # applied after loading, as under the launcher
-            saved: tuple[_state.Parts, _state.Parts] = source.save()
+            saved = _state.read(source)
             self._likes = _state.likes_of(saved)
             return saved
 
+        has_state = has_state or owed.may_owe(source)
         saved = self.read(source, save) if has_state else attempt(save, obstacle(source, int))
         if not isinstance(saved, str):
             return _state.save(source, saved, all_ranks)

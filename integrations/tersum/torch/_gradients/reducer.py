@@ -146,7 +146,7 @@ class Reducer:
         source, self._is_restored = self._open_source(), True
         ranks = [backend_of(source.group)] if is_deepspeed(self._model()) else self._backends
         if (step := _state.step_if_lacking(state, ranks)) is None:
-            clipping = _state.load(source, state, ranks * self._is_stateful)
+            clipping = _state.load(source, state, ranks)
             self._after_load({} if clipping is None else state_of(clipping))
             return
         if self._is_stateful:
@@ -273,7 +273,7 @@ class Reducer:
 
     def _save_own(self) -> dict[str, Any]:
         """Returns this rank's state for a framework's checkpoint. It changes nothing."""
-        parts, velocities = self._open_source().save()
+        parts, velocities = _state.read(self._open_source())
         scales = self._scales and self._scales.save()
         if scales and self._boundary.unapplied_passes(self._source):
             scales["due"] = 1.0  # The clipping of a pass that is left out does not count.
@@ -285,8 +285,8 @@ class Reducer:
 
         states: The result of _save_own() from this rank alone, or those of all ranks.
         """
-        parts = _state.at_one_step([one["exchange"] for one in states], self._backends)
-        self._open_source().load(parts, states[0]["velocities"])
+        parts = [one["exchange"] for one in states]
+        _state.write(self._open_source(), parts, states[0]["velocities"], self._backends)
         self._after_load(states[0]["scales"] or {})
 
     def _after_load(self, scales: dict[str, Any]) -> None:

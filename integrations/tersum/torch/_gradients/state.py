@@ -29,6 +29,7 @@ from ..._library import InvalidArgument
 from ..._output import Log
 from .. import _groups
 from .._errors import BackendError, translated
+from . import owed
 from .exchange import Exchange, bytes_of
 
 Parts = dict[str, Tensor]
@@ -189,8 +190,22 @@ def at_one_step(states: Sequence[Parts], backends: Sequence[_groups.Backend]) ->
     return [{**parts, **new} for parts, new in zip(states, moved, strict=True)]
 
 
+def read(source: Any) -> tuple[Parts, Parts]:
+    """Returns the result of the Source's save(), or the parts that stand for it."""
+    saved: tuple[Parts, Parts] = (parts, {}) if (parts := owed.read(source)) else source.save()
+    return saved
+
+
+def write(
+    source: Any, states: Sequence[Parts], velocities: Parts, backends: Sequence[_groups.Backend]
+) -> None:
+    """Gives results of read() to the Source's load(). Collective, as at_one_step() is."""
+    if not owed.load(source, states, backends):
+        source.load(at_one_step(states, backends), velocities)
+
+
 def save(source: Any, saved: tuple[Parts, Parts], all_ranks: bool) -> dict[str, Any]:
-    """Returns a state dict for load(), given `saved`, the result of the Source's own save().
+    """Returns a state dict for load(), given `saved`, the result of read().
 
     It holds this rank's state under "exchange". With `all_ranks` the call is collective, and it
     holds a list of every rank's under "exchanges". Any momentum buffers are under "velocities".
@@ -257,7 +272,7 @@ def load(target: Any, state: Any, backends: Sequence[_groups.Backend]) -> Tensor
         pairs = [pair for one in states for pair in _ranks_and_parts(one)]
         parts = [own for _, own in sorted(pairs, key=lambda pair: pair[0])]
     try:
-        target.load(at_one_step(parts, backends), states[0].get("velocities", {}))
+        write(target, parts, states[0].get("velocities", {}), backends)
     except BackendError as error:
         if len(parts) == 1 and error.reason == "OtherRank":
             remedy = "If one rank saves for all, call state_dict() with all_ranks=True"

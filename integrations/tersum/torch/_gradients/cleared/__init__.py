@@ -9,6 +9,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import math
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -42,6 +43,8 @@ class Passes(LoopWatch):
         """
         super().__init__(parts, optimizers, is_first=not any(one.rank() for one in backends))
         self._source, self._backends = parts.source, backends
+        self._sizes = parts.sizes
+        self._source.passes = weakref.ref(self)
         self._last_vote: tuple[Any, Tensor] | None = None  # one for which some rank did not wait
         self.is_fetched = False  # Rank 0 may fetch the other ranks' state at any time.
         self._release: _groups.Pending | None = None  # It ends when rank 0 has applied the pass.
@@ -50,6 +53,11 @@ class Passes(LoopWatch):
         for patch in _patches.CAPTURE_BEGIN if self._never_raises else ():
             if patch.exists:  # hand_back() cannot look at gradients during a capture.
                 self._listen(patch, self.look)
+
+    def names(self) -> dict[Tensor, str]:
+        """Returns a name for each parameter, which tells its place, its size and its shards."""
+        shards = 1 if self._parts.is_replicated else math.prod(b.size() for b in self._backends)
+        return {one: f"{i} of {size} in {shards}" for i, (one, size) in enumerate(self._sizes())}
 
     def _reduce(self, table: Tensor) -> Tensor | None:
         """Returns the votes of all ranks, or None if one does not wait for them. Collective."""

@@ -40,6 +40,11 @@ class SourceParts(Parts):
         super().__init__(parameters)
         self.source = source
 
+    def sizes(self) -> list[tuple[Tensor, int]]:
+        """Returns each parameter with a size that changes only with the model's shapes."""
+        parameters = itertools.chain.from_iterable(self.parameters)
+        return [(one, getattr(one, "ds_numel", one.numel())) for one in parameters]
+
     def can_drop_state(self) -> bool:
         """Returns whether no compressor of any rank defines the update."""
         return not self.defines_update
@@ -76,6 +81,11 @@ class FlatParts(PartitionParts):
         self._flats = [found[one.name] for one in source.sums]
         self._divisor = float(model._gradient_postdivide_factor)
         super().__init__(source, [parameters_inside(flat) for _, flat in self._flats])
+
+    def sizes(self) -> list[tuple[Tensor, int]]:
+        """Does what SourceParts does, by the flat shards. A parameter's own size varies."""
+        pairs = zip(self._flats, self.parameters, strict=True)
+        return [(one, self.weight(flat).numel()) for (_, flat), some in pairs for one in some]
 
     def loss_scale(self) -> float:
         """Returns the loss scale. That of the exchanges includes FSDP's division."""

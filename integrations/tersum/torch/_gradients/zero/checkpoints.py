@@ -19,9 +19,9 @@ import torch
 
 from ...._output import warn
 from ... import _agreement, _groups
+from .. import owed, state
 from ..boundary import Boundary, warn_of_checkpoint
 from ..partitions import Partitions
-from ..state import at_one_step
 
 _NOTE = "tersum_residuals"
 _loaded: weakref.WeakSet[Partitions] = weakref.WeakSet()
@@ -53,10 +53,10 @@ def _write(partitions: Partitions, reader: Boundary, folder: Path, number: int) 
 
     number: Is the same on all ranks, and another for each save.
     """
-    if not _is_stateful(partitions):
+    if not (_is_stateful(partitions) or owed.may_owe(partitions)):
         return {"step": partitions.next_step}
     backend = _groups.backend_of(partitions.group)
-    if isinstance(saved := reader.read(partitions, partitions.save), str):
+    if isinstance(saved := reader.read(partitions, lambda: state.read(partitions)), str):
         warn_of_checkpoint(saved)
     else:
         folder.mkdir(parents=True, exist_ok=True)
@@ -91,13 +91,13 @@ def _restore(partitions: Partitions, note: dict[str, Any], folder: Path) -> bool
     """
     backend = _groups.backend_of(partitions.group)
     own = _read(note, folder, backend.rank()) if note["ranks"] == backend.size() else None
-    if own is not None and all(one.fits(own) for one in partitions.sums):
+    if own is not None and (owed.is_in(own) or all(one.fits(own) for one in partitions.sums)):
         states = [{name: part.clone() for name, part in own.items()}]  # the file may change
     else:
         states = [_read(note, folder, rank) for rank in range(note["ranks"])]
-    if not _on_all_ranks(backend, all(state is not None for state in states)):
+    if not _on_all_ranks(backend, all(one is not None for one in states)):
         return False
-    partitions.load(at_one_step(states, [backend]))
+    state.write(partitions, states, {}, [backend])
     return True
 
 
