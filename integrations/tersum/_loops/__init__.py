@@ -159,8 +159,6 @@ class LoopWatch:
             self._delivery.before_update(optimizer, held, 1.0 if own is None else float(own))
         elif self.has_state:
             self._evidence.before_update(optimizer, held)
-            if self._ever_cleared:
-                self._parts.note_applied(self._evidence.applied())
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
         """Ends the step of any optimizer. A fused one skips its update itself after an overflow."""
@@ -177,6 +175,8 @@ class LoopWatch:
             self._delivery.after_update(held)
         elif self.has_state:
             self._evidence.after_update(optimizer, held)
+            if self._ever_cleared:
+                self._parts.note_applied(self._evidence.applied())
         if self._delivery is not None and self._is_handed_back:  # A replay is a pass, and unseen.
             self._delivery.begin_pass()
 

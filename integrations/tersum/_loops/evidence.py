@@ -7,6 +7,7 @@ effects, just before the next backward pass. Only the steps of optimizers are se
 from __future__ import annotations
 
 import enum
+import itertools
 import math
 import weakref
 from collections.abc import Iterable
@@ -71,6 +72,7 @@ class Evidence:
         self._samples: dict[int, dict[Tensor, Tensor]] = {}  # from before a part's first open pass
         self._stepped: set[int] = set()  # since the last look(), so also in the coming pass
         self._updating: set[Tensor] = set()  # A step has begun to apply their gradients.
+        self._versions: dict[Tensor, int] = {}  # of each step's first parameter, when it began
         self._updater: dict[Tensor, weakref.ref[Any]] = {}  # It has applied their last pass.
         self.begin_pass()
         self.sample_weights()
@@ -150,6 +152,8 @@ class Evidence:
         if self._parts.is_in_flight() or self._parts.open():  # Else its gradients are local ones.
             self._updater.update(dict.fromkeys(new, own))
         self._updating |= updating
+        for first in itertools.islice(filter(updating.__contains__, held), 1):
+            self._versions.setdefault(first, _torch_private.version_of(first))
 
     def after_update(self, optimizer: Any, held: list[Tensor]) -> None:
         """Notes that an optimizer has updated these parameters, as far as they had a gradient."""
@@ -157,17 +161,20 @@ class Evidence:
         self.established.update(self._part_of[one] for one in held)
         self._stepped.update(self._part_of[one] for one in updated)
         self._updated |= updated
+        self._versions = {}
         if self.minds_writes and _has_own_step(optimizer):  # PyTorch's may work in place.
             self.check_writes()
         self.remember_gradients()
 
     def applied(self) -> set[int]:
-        """Returns the parts whose passes an optimizer's step has at least begun to apply."""
-        begun = {self._part_of[one] for one in list(self._updating)}
+        """Returns the parts whose passes a step has applied, or has begun to change weights by."""
+        versions = list(self._versions.items())
+        has_begun = all(_torch_private.version_of(one) != old for one, old in versions)
+        begun = {self._part_of[one] for one in (list(self._updating) if has_begun else ())}
         return (self._stepped | begun) - self.cleared | self.used
 
     def has_stepped(self) -> bool:
-        """Returns whether an optimizer's step has at least begun for all open parts."""
+        """Returns whether an optimizer's step has begun to apply all open parts."""
         return self._parts.open() <= self.applied()
 
     # ---- weights ----
@@ -267,6 +274,6 @@ class Evidence:
         """Looks at the earlier passes, and samples the weights. The pass may be another model's."""
         self.check_writes()
         self.look()
-        self._updating, self._updated = set(), set()
+        self._updating, self._updated, self._versions = set(), set(), {}
         if not self._parts.is_in_flight():
             self.sample_weights()

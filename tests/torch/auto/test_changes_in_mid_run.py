@@ -209,6 +209,33 @@ def test_a_model_that_is_handed_back_gets_its_residuals(kind):
     torch.testing.assert_close(ours.results, plain, atol=1e-3, rtol=0)
 
 
+def resumes_after_giving_way(rank):
+    """The steps after the resume have no gradients, so they deliver only what the file owes."""
+    saved = None
+    for scale in 1, 0:
+        torch.manual_seed(0)
+        net = nn.Linear(96, 192)
+        model, optimizer = wrapped("ddp", net), torch.optim.SGD(net.parameters(), 1)
+        for part, state in zip((net, optimizer), saved or ()):
+            part.load_state_dict(state)
+        for number in range(3):
+            optimizer.zero_grad()
+            values = batch(number).repeat(1, 6)
+            (model(values[:, :96]) * values * scale).sum().backward()
+            optimizer.step()
+        if scale:
+            model.register_comm_hook(None, own_hook)
+            saved = copy.deepcopy([net.state_dict(), optimizer.state_dict()])
+    return flat(model)
+
+
+def test_a_save_right_after_giving_way_has_the_residuals():
+    ours = run(resumes_after_giving_way, auto="topk:ratio=0.05+ef")
+    assert ours.said.count(TAKEN) == 2
+    plain = run(resumes_after_giving_way).results
+    torch.testing.assert_close(ours.results, plain, atol=1e-3, rtol=0)
+
+
 def unfreezes_inside_a_step(rank):
     net = Net().requires_grad_(False)
     net.last.bias.requires_grad_(True)

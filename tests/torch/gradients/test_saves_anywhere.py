@@ -120,19 +120,22 @@ def test_a_save_after_several_unapplied_passes_has_the_residuals_of_the_last_upd
 
 
 def saves_inside_the_update(rank, make):
-    loop, files = Loop(front := make(), rank, seed=0, chance=0), []
+    loop, files, earlier = Loop(front := make(), rank, seed=0, chance=0), [], []
     loop.letters = "bszbs"
 
     def save():
         files.append(own_file(front.optimizer) if rank.rank in front.savers else None)
+        earlier.append(loop.owed)
 
-    front.optimizer.register_step_pre_hook(lambda *_: saves_anywhere.in_a_handler(save))
+    for register in front.optimizer.register_step_pre_hook, front.optimizer.register_step_post_hook:
+        register(lambda *_: saves_anywhere.in_a_handler(save))
     loop.run()
+    resumes_with(make, files[-2], earlier[-1])
     resumes_with(make, files[-1], loop.owed)
 
 
 @pytest.mark.parametrize("make", [Ddp, Fsdp2])
-def test_a_signal_inside_the_optimizers_step_saves_the_residuals_of_that_step(make):
+def test_a_signal_inside_the_optimizers_step_saves_the_residuals_that_fit_the_weights(make):
     run_ranks(saves_inside_the_update, make, backend="gloo", hosts="ab")
 
 

@@ -11,9 +11,10 @@ import torch
 from torch.optim import Optimizer
 
 from ... import _optimizers, _patches
-from ..._placeholders import Saver, distributed
+from ..._placeholders import Saver, distributed, giving
 from .. import _groups
 from .._gradients import boundary, owed
+from .._gradients.cleared import Passes
 from .._gradients.forward import weakly
 from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
@@ -26,6 +27,8 @@ _CONTINUED = (
 )
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
+# For the watch of each model that was handed back, it has the model's rank and number of ranks.
+handed_back: weakref.WeakKeyDictionary[Passes, tuple[int, int]] = weakref.WeakKeyDictionary()
 _last_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
@@ -98,7 +101,20 @@ def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
     savers = {key: one.saver() for key, one in found.items()}
     has_residuals = any(one.has_residuals for one in found.values())
     is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
-    entry.add(state, optimizers, savers, has_residuals, is_whole)
+    debts = _debts_of(optimizers)
+    entry.add(state, optimizers, debts | savers, has_residuals or bool(debts), is_whole)
+
+
+def _debts_of(optimizers: Sequence[Optimizer]) -> dict[str, Saver]:
+    """Returns, by key, what these optimizers' next step gets of models that were handed back."""
+    savers: dict[str, Saver] = {}
+    for watch, (rank, size) in list(handed_back.items()):
+        names = watch.names() if watch.owed() else {}
+        keys = (str(i) for i, one in enumerate(entry.all_parameters_of(optimizers)) if one in names)
+        if names and (key := next(keys, None)) and (parts := owed.read(watch._source)):
+            head = {"format": entry.FORMAT, "rank": rank, "size": size, "sync": ""}
+            savers[key] = giving([{**head, "exchange": parts, "velocities": {}, "scales": None}])
+    return savers
 
 
 DISTRIBUTED_LISTENERS = distributed.listeners(add_entry, entry.on_set_state)
@@ -279,7 +295,7 @@ class Carrier:
             return "the ranks have saved in different steps"
         if owner.is_replicated and any(with_residuals):
             chosen, missing = replicas.hand_out(_groups.backend_of(owner.group), states or [])
-            if missing and owner.is_first and self.has_residuals:
+            if missing and owner.is_first and self.has_residuals and replicas.has_state(chosen):
                 boundary.warn_of_resume(missing, "some residuals of compression")
             return chosen
         if all(map(any, zip(own, whole, strict=True))):

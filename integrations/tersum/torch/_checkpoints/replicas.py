@@ -69,6 +69,11 @@ def has_residuals(state: State) -> bool:
     return len(state.get("exchange", {}).get("", ())) > 0
 
 
+def has_state(states: list[State]) -> bool:
+    """Returns whether such states have more than a step number, as they do before a doubt."""
+    return any(about(one["exchange"][""]).has_state for one in states)
+
+
 def without_residuals(state: State) -> State:
     """Returns what the states of all ranks have in common."""
     return {**state, "exchange": {**state["exchange"], "": None}}

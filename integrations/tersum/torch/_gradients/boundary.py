@@ -1,8 +1,8 @@
 """Reads a model's compression state as it was at the last applied update, without other ranks.
 
 An exchange keeps that state until its next pass begins, and then as a copy until the next update.
-An update counts as applied once it has begun. With follow=False nothing tells which passes were
-applied, so the state can be read only between steps.
+An update counts as applied once it has changed a weight. With follow=False nothing tells which
+passes were applied, so the state can be read only between steps.
 """
 
 from __future__ import annotations

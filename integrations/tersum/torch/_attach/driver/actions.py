@@ -19,7 +19,7 @@ from .... import _devices, _patches
 from ...._output import Log
 from ... import _agreement, _compress, _groups
 from ..._budget import budgets
-from ..._checkpoints.carrier import Carrier
+from ..._checkpoints.carrier import Carrier, handed_back
 from ..._elastic import job_of
 from ..._gradients.boundary import warn_of_resume
 from ..._gradients.cleared import Passes
@@ -336,6 +336,7 @@ def _hand_back(model: Any) -> None:
     if not _devices.is_capturing():
         reducer._follow_loads()
     _owing[model] = reducer._cleared
+    handed_back[reducer._cleared] = attachment.rank, attachment.size
     _owing[model].hand_back(lambda: _tear_down(model))
 
 

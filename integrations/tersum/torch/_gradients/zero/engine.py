@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .... import _devices
+from .... import _devices, _patches
 from ... import _groups
 from ..._budget import budget_of
 from ..._counters import Hosts
@@ -146,6 +146,7 @@ class Engine:
         self.partitions.applied_steps, self.partitions.watch_passes = 0, weakly(self._watch_passes)
         if has_state:  # The rule for loops replaces this, if it applies.
             self._sums.exchange.kept.is_unapplied = weakly(self._is_unapplied)
+            self.partitions.at_close.callback(_patches.AFTER_STEP.add_method(self._after_any_step))
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
@@ -164,9 +165,14 @@ class Engine:
             kept.keeps_copy = True
 
     def _is_unapplied(self) -> bool:
-        """Returns whether gradients have been sent since the last optimizer step began."""
+        """Returns whether gradients have been sent since the last optimizer step."""
         partitions = self.partitions
         return partitions.steps != partitions.applied_steps or not self._sums.is_between_steps
+
+    def _after_any_step(self, optimizer: Any, *_: Any) -> None:
+        """Notes the update of the fp32 weights, which DeepSpeed then copies and gathers."""
+        if optimizer is getattr(self._optimizer, "optimizer", None):
+            self.partitions.applied_steps = self.partitions.steps
 
     def accumulate_locally(self, spec: str) -> None:
         """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
@@ -351,7 +357,6 @@ class Engine:
         which is collective, and may scale the residuals down afterwards. See clipping.py.
         """
         self._complete()
-        self.partitions.applied_steps = self.partitions.steps
         if self._cleared is not None:
             self._cleared.before_update(self._parts, self._loss_scale)
             self._cleared.note_rewrite(is_done=False)  # DeepSpeed unscales and clips in its step.
@@ -363,6 +368,7 @@ class Engine:
             clipping = replaced(engine._config, gradient_clipping=limit)
         with clipping if max_norm > 0 else contextlib.nullcontext():
             self._take_step(*arguments, **keywords)
+        self.partitions.applied_steps = self.partitions.steps
         if self._cleared is not None:
             self._cleared.after_update(self._parts, bool(getattr(optimizer, "overflow", False)))
         self.partitions.follow_clipping(max_norm)
