@@ -167,8 +167,14 @@ def with_two_groups(rank, kind):
         group = weakref.ref(dist.group.WORLD)
         train(wrapped(kind))
         dist.barrier()
+        # If two stores of PyTorch end at once, neither may remove the file. So rank 1's ends later.
+        stores = [dist.distributed_c10d._get_default_store()] * rank
         dist.destroy_process_group()
         while group() is not None or os.path.exists("meeting"):  # It goes with its last user.
+            if os.path.exists(f"freed-{turn}"):
+                stores.clear()
+            if rank == 0 and group() is None:
+                open(f"freed-{turn}", "w").close()
             gc.collect()
             time.sleep(0.05)
         open(f"{turn}-{rank}", "w").close()
