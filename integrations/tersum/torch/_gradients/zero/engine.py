@@ -144,8 +144,8 @@ class Engine:
         self._sums = PieceSums("engine", *arguments, payloads_wait=may_wait, budget=self._budget)
         self.partitions = Partitions([self._sums], Clipping([self._backend]), group)
         self.partitions.applied_steps, self.partitions.watch_passes = 0, weakly(self._watch_passes)
-        if has_state:  # The rule for loops replaces this, if it applies.
-            self._sums.exchange.kept.is_unapplied = weakly(self._is_unapplied)
+        if (kept := self._sums.exchange.kept).is_stateful:  # The rule for loops may replace this.
+            kept.is_unapplied, kept.keeps_copy = weakly(self._is_unapplied), True
             self.partitions.at_close.callback(_patches.AFTER_STEP.add_method(self._after_any_step))
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
@@ -161,8 +161,6 @@ class Engine:
             self._cleared = passes_of(self._parts, [self._backend], [])
         if self._cleared is not None:
             self.partitions.at_close.callback(weakly(self._cleared.close))
-        elif (kept := self._sums.exchange.kept).is_stateful:
-            kept.keeps_copy = True
 
     def _is_unapplied(self) -> bool:
         """Returns whether gradients have been sent since the last optimizer step."""
@@ -345,8 +343,8 @@ class Engine:
             self._parts.is_cleared = False
             if self._sums.is_between_steps:
                 self.partitions.forget_steps(self._cleared.begin_pass())
-        elif not self._is_unapplied():
-            self._sums.exchange.kept.mark()
+        elif (kept := self._sums.exchange.kept).keeps_copy and not self._is_unapplied():
+            kept.mark()
         norms = self.partitions.clipping.norms if self._max_norm() > 0 else None
         self._sums.submit(gradients, self._loss_scale() / self._division.after, norms)
 
