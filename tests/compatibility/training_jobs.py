@@ -101,6 +101,7 @@ JOBS = {
     "demo": Job("plain", ("demo", "demo_all_ranks", "demo_folder"), since="2.1.0"),
     "in_folders": Job("in_folders", since="2.1.0"),
     "horovod": Job("in_optimizers", ("horovod_rank_0_saves",), since="2.1.0"),
+    "after_a_doubt": Job("after_a_doubt", since="2.1.0"),
 }
 # In these all-reduces of two hosts, the recorded releases encoded the sum, and today's does not.
 ENCODED_THEIR_SUMS = {
