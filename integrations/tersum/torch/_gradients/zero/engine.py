@@ -110,6 +110,7 @@ class Engine:
     _comes_by_owner = False
     _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
     _cleared: Passes | None = None
+    _has_sent = False  # since the last optimizer step. It is set before the first submit().
     _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
@@ -164,13 +165,12 @@ class Engine:
 
     def _is_unapplied(self) -> bool:
         """Returns whether gradients have been sent since the last optimizer step."""
-        partitions = self.partitions
-        return partitions.steps != partitions.applied_steps or not self._sums.is_between_steps
+        return self._has_sent
 
     def _after_any_step(self, optimizer: Any, *_: Any) -> None:
         """Notes the update of the fp32 weights, which DeepSpeed then copies and gathers."""
         if optimizer is getattr(self._optimizer, "optimizer", None):
-            self.partitions.applied_steps = self.partitions.steps
+            self._has_sent = False
 
     def accumulate_locally(self, spec: str) -> None:
         """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
@@ -343,8 +343,9 @@ class Engine:
             self._parts.is_cleared = False
             if self._sums.is_between_steps:
                 self.partitions.forget_steps(self._cleared.begin_pass())
-        elif (kept := self._sums.exchange.kept).keeps_copy and not self._is_unapplied():
+        elif (kept := self._sums.exchange.kept).keeps_copy and not self._has_sent:
             kept.mark()
+        self._has_sent = True
         norms = self.partitions.clipping.norms if self._max_norm() > 0 else None
         self._sums.submit(gradients, self._loss_scale() / self._division.after, norms)
 
@@ -366,7 +367,7 @@ class Engine:
             clipping = replaced(engine._config, gradient_clipping=limit)
         with clipping if max_norm > 0 else contextlib.nullcontext():
             self._take_step(*arguments, **keywords)
-        self.partitions.applied_steps = self.partitions.steps
+        self.partitions.applied_steps, self._has_sent = self.partitions.steps, False
         if self._cleared is not None:
             self._cleared.after_update(self._parts, bool(getattr(optimizer, "overflow", False)))
         self.partitions.follow_clipping(max_norm)
