@@ -15,15 +15,15 @@ pytestmark = [pytest.mark.on_gpus, pytest.mark.soak(long=True)]
 
 PAGE = Path(__file__).parents[3] / "docs/reference/combinations.md"
 CELLS = list(itertools.product(SOURCES, METHODS, MEMBERS))
-ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": str(RANKS)}
-ENVIRONMENT["TERSUM_SECRET"] = "of the elastic jobs"
+SECRET = {"TERSUM_SECRET": "of the elastic jobs"}
+ENVIRONMENT = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": str(RANKS), **SECRET}
 
 
 @pytest.fixture(scope="module")
 def results(job, device):
     """By cell, what each rank has got. DeepSpeed does not know the simulated GPU."""
     cells = [cell for cell in CELLS if "DeepSpeed" not in cell[0]]
-    jobs = [(cells, {})]
+    jobs = [(cells, SECRET)]
     if device == "cpu" and importlib.util.find_spec("deepspeed"):
         os.environ.setdefault("DS_ACCELERATOR", "cpu")
         rank_processes.preload("deepspeed")

@@ -52,7 +52,8 @@ def test_the_baselines_come_first_and_the_rates_of_one_method_add_up():
 
 
 @pytest.mark.soak
-def test_results_are_comparable_only_with_the_same_model_data_device_and_steps(tmp_path):
+def test_comparable_results_have_the_same_model_data_device_and_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(_command, "_digest_of_task", lambda _: "of equal batches")
     path, found = tmp_path / "own.py", []
     for content in "first", "second":
         path.write_text(content)

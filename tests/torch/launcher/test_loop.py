@@ -105,12 +105,12 @@ def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
 
 
 @pytest.mark.parametrize("habit", ["returned", "new optimizer", "rollback", "stale"])
-def test_a_state_has_the_residuals_of_its_step_or_a_warning(tmp_path, habit):
+def test_a_state_has_the_residuals_of_its_optimizers_tensors(tmp_path, habit):
     output = launch(LOOP.with_name("habits.py"), tmp_path, habit, compressor=SMALL).output
     (states,) = torch.load(tmp_path / "saved.pt")["tersum"].values()
     # Until its next step, a rank passes on what it has loaded, which is its own part of a folder.
-    assert len(states) == {"stale": 0, "rollback": 1}.get(habit, 2)
-    assert ("this checkpoint lacks" in output) == (habit == "stale")
+    assert len(states) == {"rollback": 1}.get(habit, 2)
+    assert "this checkpoint lacks" not in output
 
 
 def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
