@@ -255,4 +255,5 @@ def link_bytes_of(rank, size, step):
 def assert_one_copy(spec, alone, together):
     """Takes the results of link_bytes_of() on all ranks, with each of HOSTS."""
     print(f"{spec}: {sum(together)} bytes with 4 ranks on each host, and {sum(alone)} with 1")
-    assert 0 < sum(together) <= 1.1 * sum(alone), f"{spec}: {sum(together)} for {sum(alone)}"
+    most = 1.5 if spec.startswith("sketchml") else 1.1  # Each shard's payload has 256 means.
+    assert 0 < sum(together) <= most * sum(alone), f"{spec}: {sum(together)} for {sum(alone)}"
