@@ -149,6 +149,27 @@ def test_a_load_before_compress_is_made_up_for_once_and_in_any_partitioning(tmp_
     run(resumes_on_one_rank, tmp_path, run(catches_up, tmp_path)[0], ranks=1)
 
 
+def saves_around_the_inner_step(_, stage):
+    """The fp32 weights are those of the first step before it, and of the second one after it."""
+    engine = engine_of(Vectors(), stage)
+    inner, states = engine.optimizer.optimizer, []
+    for register in inner.register_step_pre_hook, inner.register_step_post_hook:
+        register(lambda *_: states.append(reducer.state_dict()))
+    reducer, owed, total = tersum.torch.compress(engine, TOP_K), [], 0
+    for seed in 0, 2:
+        total += (noise(seed) + noise(seed + 1)) / 2
+        owed.append(total + train(engine, [noise(seed + dist.get_rank())]))
+    for state, right in zip(states[-2:], owed, strict=True):
+        new = engine_of(Vectors(), stage)
+        tersum.torch.compress(new, TOP_K).load_state_dict(state)
+        assert_delivers(new, right)
+
+
+@pytest.mark.parametrize("stage", [2, pytest.param(3, marks=pytest.mark.soak)])
+def test_a_save_in_a_hook_of_the_inner_optimizer_fits_its_weights(stage):
+    run(saves_around_the_inner_step, stage)
+
+
 def test_an_early_load_tells_whether_the_run_goes_on_with_residuals():
     files = {"number": 1, "ranks": 2, "folder": "run"}
     for note, right in (files, True), ({"step": 3}, False), (None, False):

@@ -6,13 +6,13 @@ import contextlib
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from .... import _devices, _patches
+from .... import _devices, _optimizers, _patches, _torch_private
 from ... import _groups
 from ..._budget import budget_of
 from ..._counters import Hosts
@@ -111,6 +111,7 @@ class Engine:
     _local: HostSums | None = None  # keeps the micro-batches before a step's last inside each host
     _cleared: Passes | None = None
     _has_sent = False  # since the last optimizer step. It is set before the first submit().
+    _first: Sequence[tuple[Tensor, int]] = ()  # in a step, the first fp32 weight and its version
     _is_completing = False  # kept sums are being exchanged, whatever DeepSpeed's boundary says
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
@@ -147,7 +148,8 @@ class Engine:
         self.partitions.applied_steps, self.partitions.watch_passes = 0, weakly(self._watch_passes)
         if (kept := self._sums.exchange.kept).is_stateful:  # The rule for loops may replace this.
             kept.is_unapplied, kept.keeps_copy = weakly(self._is_unapplied), True
-            self.partitions.at_close.callback(_patches.AFTER_STEP.add_method(self._after_any_step))
+            self.partitions.at_close.callback(_patches.BEFORE_UPDATE.add_method(self._before_any))
+            self.partitions.at_close.callback(_patches.AFTER_STEP.add_method(self._after_any))
         self._weights = weights.attach(engine, self.partitions, hosts, weight_spec)
         self._take_step = engine._take_model_step
         self.partitions.replace(engine, _take_model_step=self._step)
@@ -164,13 +166,19 @@ class Engine:
             self.partitions.at_close.callback(weakly(self._cleared.close))
 
     def _is_unapplied(self) -> bool:
-        """Returns whether gradients have been sent since the last optimizer step."""
-        return self._has_sent
+        """Returns whether gradients have been sent since an optimizer step last changed weights."""
+        return self._has_sent and all(_torch_private.version_of(p) == old for p, old in self._first)
 
-    def _after_any_step(self, optimizer: Any, *_: Any) -> None:
+    def _before_any(self, optimizer: Any) -> None:
+        """Notes what shows the update of the fp32 weights to the optimizer's own post-hooks."""
+        if optimizer is getattr(self._optimizer, "optimizer", None):
+            first = _optimizers.parameters_of(optimizer)[:1]
+            self._first = [(one, _torch_private.version_of(one)) for one in first]
+
+    def _after_any(self, optimizer: Any, *_: Any) -> None:
         """Notes the update of the fp32 weights, which DeepSpeed then copies and gathers."""
         if optimizer is getattr(self._optimizer, "optimizer", None):
-            self._has_sent = False
+            self._has_sent, self._first = False, ()
 
     def accumulate_locally(self, spec: str) -> None:
         """Keeps the micro-batches before DeepSpeed's boundary inside each host. Collective.
