@@ -19,8 +19,12 @@ constexpr Clock::duration kLeastPace = 5ms;
 constexpr Clock::duration kDrainGrace = 1s, kLastDrainGrace = 100ms;
 constexpr Clock::duration kLeaveGrace = 2s;  // for data of a rank that has left to arrive
 constexpr Clock::duration kPause = 2s;       // a timer that is so late: the process has stood still
-constexpr std::size_t kMostAnswers = 8;      // that are kept of one operation
-constexpr int kLastRounds = 100;             // of messages, before a rank is called hung
+// Ticks are short and apart, so that the engine has time to end very many operations. And one that
+// is overdue when the engine first sees it does not make the timer late, as a pause does.
+constexpr int kMostLooks = 1024;
+constexpr Clock::duration kBetweenTicks = 5ms;
+constexpr std::size_t kMostAnswers = 8;  // that are kept of one operation
+constexpr int kLastRounds = 100;         // of messages, before a rank is called hung
 
 std::string seconds_text(Clock::duration duration) {
   return fmt::format("{:.1f} s", std::chrono::duration<double>(duration).count());
@@ -46,6 +50,7 @@ StallMonitor::StallMonitor(Engine& engine, const Tables& tables, FailurePropagat
 
 void StallMonitor::watch(Operation& operation) {
   operation.line_ = &operation.group().line_of(operation.key_);
+  excuse(operation, operation.started_ + operation.paused_, resumed_);  // if it has been queued
   operation.due_ =
       agenda_.emplace_hint(agenda_.end(), operation.started_ + pace(operation), &operation);
   schedule_tick();
@@ -77,8 +82,10 @@ void StallMonitor::look_later(Operation& operation, Clock::time_point when) {
 }
 
 void StallMonitor::schedule_tick() {
-  if (agenda_.empty() || agenda_.begin()->first >= tick_at_) return;
-  tick_at_ = agenda_.begin()->first;
+  if (agenda_.empty()) return;
+  const auto when = std::max(agenda_.begin()->first, ticked_ + kBetweenTicks);
+  if (when >= tick_at_) return;
+  tick_at_ = when;
   ticker_.expires_at(tick_at_);
   ticker_.async_wait([this](const boost::system::error_code& error) {
     if (error) return;
@@ -89,15 +96,17 @@ void StallMonitor::schedule_tick() {
 }
 
 void StallMonitor::tick() {
-  const auto now = Clock::now();
+  const auto now = ticked_ = Clock::now();
   check_answers(now);
-  while (!agenda_.empty() && agenda_.begin()->first <= now) look_at(*agenda_.begin()->second, now);
+  for (int look = 0; look < kMostLooks && !agenda_.empty() && agenda_.begin()->first <= now; ++look)
+    look_at(*agenda_.begin()->second, now);
   schedule_tick();
 }
 
 /// A scheduler suspends all ranks of a job together: that time is nobody's fault.
 void StallMonitor::make_up_for_pause(Clock::time_point from, Clock::time_point to) {
   unanswered_.clear();
+  resumed_ = to;
   for (const auto& [key, operation] : tables_.active)
     if (operation->started_ <= from) excuse(*operation, from, to);
 }

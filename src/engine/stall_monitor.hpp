@@ -100,6 +100,8 @@ class StallMonitor {
   Agenda agenda_;  ///< all active operations, by when they are looked at next
   boost::asio::steady_timer ticker_;
   Clock::time_point tick_at_ = Clock::time_point::max();  ///< of ticker_; max: it is not set
+  Clock::time_point ticked_;                              ///< when the last tick began
+  Clock::time_point resumed_;                             ///< when the last pause ended
 
   std::vector<Question> questions_;
   std::unordered_map<int, Clock::time_point> unanswered_;  ///< since when, by rank

@@ -3,8 +3,10 @@
 #include <gtest/gtest.h>
 
 #include <atomic>
+#include <future>
 #include <random>
 #include <string>
+#include <thread>
 #include <vector>
 
 #include "src/support.hpp"
@@ -98,6 +100,25 @@ TEST(Timeout, ComesToReceivesWithoutASender) {
   const Status status = outcome(world[1].receive(&value, 1, DType::Float32, 0));
   EXPECT_EQ(status.code(), Code::Timeout) << status.to_string();
   EXPECT_EQ(value, 3);
+}
+
+TEST(Timeout, ComesAlthoughTheEngineSeesThousandsOfCallsLate) {
+  World world = make_world(2, quiet(std::chrono::hours(1)));
+  std::promise<void> resumed;
+  auto& engine = world[1].state()->session->engine();
+  engine.submit(runtime::make_command([gate = resumed.get_future().share()] { gate.wait(); }));
+  std::vector<float> values(3000);
+  CallOptions options;
+  options.timeout = milliseconds(1000);
+  std::vector<Work> works{world[1].barrier(options)};
+  for (float& value : values) {
+    works.push_back(world[1].receive(&value, 1, DType::Float32, 0));
+    if (works.size() % 20 == 0)  // The engine is slow, and looks at its timers between these calls.
+      engine.submit(runtime::make_command([] { std::this_thread::sleep_for(milliseconds(2)); }));
+  }
+  std::this_thread::sleep_for(milliseconds(3500));  // This is the pause under test.
+  resumed.set_value();
+  for (const Work& work : works) ASSERT_EQ(outcome(work).code(), Code::Timeout);
 }
 
 TEST(Timeout, ComesWhenAMessageIsLost) {
