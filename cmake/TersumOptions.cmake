@@ -63,7 +63,7 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL GNU)  # or small functions of a shared library
   target_compile_options(tersum_options INTERFACE $<$<COMPILE_LANGUAGE:CXX>:-fno-semantic-interposition>)
 endif()
 
-# For tests, which are never installed: they build in little more than half the time.
+# For tests, and for code whose speed does not matter. They build in little more than half the time.
 set(TERSUM_QUICK_BUILD -Og)
 if(TERSUM_SANITIZE MATCHES address AND CMAKE_CXX_COMPILER_ID STREQUAL GNU)
   list(APPEND TERSUM_QUICK_BUILD --param=asan-instrumentation-with-call-threshold=200)
@@ -71,7 +71,7 @@ endif()
 set(TERSUM_QUICK_BUILD "$<$<AND:$<COMPILE_LANGUAGE:CXX>,$<NOT:$<CONFIG:Debug>>>:${TERSUM_QUICK_BUILD}>")
 
 # tersum_control_code(<target>): mostly decisions, and a few simple loops. Presets for developers set TERSUM_QUICK, and
-# build it like the tests. Every other build has one level of optimisation.
+# build it like the tests. Every other build optimises the whole library alike.
 function(tersum_control_code target)
   if(TERSUM_QUICK)
     target_compile_options(${target} PRIVATE "${TERSUM_QUICK_BUILD}")

@@ -77,3 +77,8 @@ add_executable(tersum-plan ${plan_sources} ${CMAKE_CURRENT_BINARY_DIR}/built_in_
 target_link_libraries(tersum-plan PRIVATE tersum_text_file tersum_shared_runtime tersum_options CLI11::CLI11
   nlohmann_json::nlohmann_json)
 install(TARGETS tersum-plan RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR})
+
+# These sources only read arguments and print, and most of their code is CLI11's.
+foreach(tool info run server status)
+  target_compile_options(tersum-${tool} PRIVATE "${TERSUM_QUICK_BUILD}")
+endforeach()
