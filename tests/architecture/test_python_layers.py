@@ -31,6 +31,7 @@ def test_an_import_of_a_lower_layer_is_allowed(copy):
     assert plant(copy, "torch/_sync/part.py", "from .._weights import delta") == []
 
 
+@pytest.mark.soak(but=["from .reducer import Reducer"])
 @pytest.mark.parametrize(
     "code",
     [
@@ -84,6 +85,7 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
     assert unnamed[0] == "tests/torch/attempt"
 
 
+@pytest.mark.soak(but=["dist.barrier*"])
 @pytest.mark.parametrize(
     ("code", "owner", "words"),
     [

@@ -50,6 +50,7 @@ def test_all_parts_pass_and_the_report_has_no_secret(device):
     assert SECRET not in result.stdout and variables["TERSUM_JOB"] not in result.stdout
 
 
+@pytest.mark.soak
 def test_a_part_that_hangs_is_reported_with_its_place(device):
     if device != "cpu":
         pytest.skip("the same on all devices")
@@ -78,6 +79,7 @@ def bits_with_a_fault(rank):
     return str(error.value)
 
 
+@pytest.mark.soak
 def test_one_wrong_element_is_a_finding_on_all_ranks(job, device):
     finding = "differs between " + ("the ranks" if device == "cpu" else "GPU and CPU")
     assert all(finding in message for message in job(bits_with_a_fault))

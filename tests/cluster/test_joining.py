@@ -23,6 +23,7 @@ def name_them_as_debian_does(nodes):
             node.know("127.0.1.1" if other is node else f"10.9.0.{number}", other.name)
 
 
+@pytest.mark.soak
 def test_the_manuals_command_where_own_names_are_loopback_and_few_ports_are_open(cluster):
     nodes = cluster.lan(2)
     name_them_as_debian_does(nodes)

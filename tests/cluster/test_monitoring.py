@@ -62,6 +62,7 @@ def await_verdict(host, slow_now, rank=None):
     return reports[-1]
 
 
+@pytest.mark.soak(but=["exchange"])
 @pytest.mark.parametrize("calls", ["exchange", "all_reduce", "named"])
 def test_status_follows_the_late_rank(cluster, calls):
     (node,) = cluster.lan(1)

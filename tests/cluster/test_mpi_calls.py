@@ -44,6 +44,7 @@ def job(tmp_path_factory):
     return run
 
 
+@pytest.mark.soak(but=["mpich"])
 @pytest.mark.parametrize("mpi", OPTIONS)
 def test_a_program_keeps_its_level_of_threads(job, mpi):
     words, causes = job(mpi, "single blocking: pending: pending:")

@@ -35,6 +35,7 @@ def test_without_keepalive_these_gateways_end_the_job(cluster):
         rank.end(passes=False)
 
 
+@pytest.mark.soak(but=["0"])
 @pytest.mark.parametrize("connections", [0, 3])
 def test_several_ranks_at_each_site_all_reach_each_other(cluster, connections):
     _, hosts = three_sites(cluster, 0.01)

@@ -39,6 +39,7 @@ def expect_both_to_run(cluster, host, processes, name):
         assert f"rank {rank} of job B has 200\n" in output()
 
 
+@pytest.mark.soak(but=["openmpi"])
 @pytest.mark.parametrize(
     ("launcher", "name", "has_key"),
     [(OPEN_MPI, "Open MPI's job ", True), (MPICH, "the job of mpiexec at ", False)],

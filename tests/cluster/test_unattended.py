@@ -184,6 +184,7 @@ def test_a_job_goes_on_when_its_log_reaches_the_limit_of_a_file(site):
     assert output.count("alive") == 2 and "standard output: File too large" in output
 
 
+@pytest.mark.soak(but=["pipe"])
 @pytest.mark.parametrize("kind", ["pipe", "terminal"])
 def test_ranks_go_on_and_end_while_their_output_is_unread(site, kind):
     for job in JOBS.values():
@@ -198,6 +199,7 @@ def test_ranks_go_on_and_end_while_their_output_is_unread(site, kind):
         process.end()
 
 
+@pytest.mark.soak(but=["-1"])
 @pytest.mark.parametrize(("hosts", "stream"), [("", 1), ("-Hb", 2)])
 def test_at_the_limit_ranks_wait_but_heartbeats_and_the_other_stream_do_not(site, hosts, stream):
     flood = f"yes {LINE} | head -n 64000; mark kept; yes {LINE} | head -n 46000; mark printed"

@@ -49,6 +49,7 @@ def test_an_unchanged_program(tmp_path, name):
     assert "resumes without" not in resumed.output
 
 
+@pytest.mark.soak(but=["trainer"])
 @pytest.mark.quick
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_adapter_does_what_the_launcher_does(tmp_path, name):

@@ -33,6 +33,7 @@ def test_an_unchanged_program_keeps_its_bits_and_resumes(tmp_path, framework, sh
         assert run("--resume").hashes == plain.hashes
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("framework", ["trainer", "accelerate"])
 def test_an_adapter_resumes_zero3_with_its_residuals(tmp_path, framework):
     adapter = json.dumps({"compressor": "preset:small", "weights": "delta"})

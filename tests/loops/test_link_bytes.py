@@ -12,8 +12,8 @@ SPECS = all_specs()
 CASES = [(front_end, spec) for front_end in REPLICATED for spec in SPECS]
 CASES += [(front_end, spec) for front_end in SHARDED for spec in SPECS if not has_momentum(spec)]
 CASES.remove(("auto", "none"))  # That leaves DDP alone.
-IN_CI = [f"{front_end}-{spec}" for front_end in ("ddp", "horovod", "jax") for spec in KINDS]
-IN_CI += [f"{front_end}-{KINDS[2]}" for front_end in ("fsdp2", "auto")]
+IN_CI = [f"ddp-{spec}" for spec in KINDS]
+IN_CI += [f"{front_end}-{KINDS[2]}" for front_end in ("fsdp2", "auto", "horovod", "jax")]
 
 
 @pytest.mark.soak(but=IN_CI)

@@ -25,8 +25,8 @@ EXPRESSIBLE = {
 }
 CASES = [(name, loop, spec) for name in EXPRESSIBLE for spec in SPECS for loop in EXPRESSIBLE[name]]
 CASES = [case for case in CASES if (case[0], case[2]) != ("auto", "none")]  # That leaves DDP alone.
-IN_CI = ["ddp-*", *(f"{name}-*-topk*" for name in ("fsdp2", "auto", "horovod", "jax"))]
-IN_CI += [f"{name}-plain-preset:*" for name in ("fsdp2", "horovod", "jax")]
+IN_CI = ["ddp-*", *(f"{name}-*-topk*" for name in ("fsdp2", "auto", "horovod"))]
+IN_CI += [f"{name}-plain-preset:*" for name in ("fsdp2", "horovod")] + ["jax-plain-topk*"]
 
 
 @pytest.mark.soak(but=IN_CI)

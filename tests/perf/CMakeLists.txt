@@ -69,5 +69,5 @@ set_tests_properties(perf.command_line PROPERTIES LABELS multiprocess TIMEOUT 30
 
 # The benchmark of components works for all of them; what it measures here means nothing.
 add_test(NAME perf.components COMMAND tersum-bench --rounds 1 --seconds 0.000001 --load $<TARGET_FILE:threshold>)
-set_tests_properties(perf.components PROPERTIES LABELS cpu TIMEOUT 120
+set_tests_properties(perf.components PROPERTIES LABELS "cpu;soak;on_change" TIMEOUT 300
   PASS_REGULAR_EXPRESSION "compressors/decode-add/above\\+ef .*join/connect/8 ranks ")

@@ -50,6 +50,7 @@ def test_the_variable_for_sums_says_that_it_misses_an_exchange():
     assert ADVICE not in exchange({"compressor": "none"}, SUM_COMPRESSOR=LEAN)
 
 
+@pytest.mark.soak
 @pytest.mark.one_case_in_ci
 @pytest.mark.parametrize("compression", ["fp16", "none"])
 def test_and_that_it_misses_horovods_optimizer(compression):
@@ -67,6 +68,7 @@ torch.distributed.destroy_process_group()
 """
 
 
+@pytest.mark.soak
 def test_and_that_it_misses_gloo():
     output = run(sys.executable, "-c", ON_GLOO, ranks=2, TERSUM_SUM_COMPRESSOR=LEAN).stdout
     assert output.count('init_process_group("tersum")') == 1, output
@@ -92,6 +94,7 @@ def test_whoever_has_chosen_is_not_told(options, variables):
     assert "TERSUM_AUTO" not in exchange(options, **{"AUTO": LEAN, **variables})
 
 
+@pytest.mark.soak
 @pytest.mark.one_case_in_ci
 @pytest.mark.parametrize(
     ("kind", "variables"),

@@ -123,7 +123,7 @@ def history_in(folder):
     return json.loads((folder / "trainer_state.json").read_text())["log_history"]
 
 
-@pytest.mark.soak(only=["fsdp1", "zero2"])
+@pytest.mark.soak(but=["zero3"])
 @pytest.mark.parametrize("shard", [None, "fsdp2", "zero3", "fsdp1", "zero2"])
 def test_the_trainer_logs_after_a_takeover(tmp_path, shard):
     (seen, config), _ = run(with_trainer, tmp_path, shard, auto=LEAN).results

@@ -75,6 +75,7 @@ def train(rank, kind, name):
     return flat(model)
 
 
+@pytest.mark.soak(but=["ddp-torch-preset:lean-1-0"])
 @pytest.mark.parametrize(
     ("kind", "name", "spec", "lines", "warnings"),
     [
@@ -200,6 +201,7 @@ def follow_muon(rank, kind):
     assert tersum.torch.patches() == []
 
 
+@pytest.mark.soak(but=["fsdp1"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "fsdp1"])
 def test_a_preset_gives_the_bits_of_rules_for_muons_matrices(kind):
     run(follow_muon, kind)

@@ -71,6 +71,7 @@ def one_model_after_another(rank, kind):
     return first, scored, trained(kind, collect)
 
 
+@pytest.mark.soak(but=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2", "zero1", "zero2", "zero3"])
 def test_ranks_decide_alike_whenever_each_collects_its_garbage(kind):
     said = same(one_model_after_another, kind, auto=LEAN, tolerance=0.01)
@@ -121,6 +122,7 @@ def generates(rank, kind):
         return getattr(model, "module", model).generate(torch.tensor([[5, 7 + rank]]), **how)
 
 
+@pytest.mark.soak(but=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2", "zero3"])
 def test_a_model_that_only_generates_gets_delta(kind):
     said = same(generates, kind, auto=LEAN, tolerance=0)

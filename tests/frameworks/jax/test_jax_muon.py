@@ -1,6 +1,7 @@
 """What presets stand for in a chain with optax's Muon."""
 
 import numpy as np
+import pytest
 from rank_processes import run_ranks
 
 LEAN, WIDE = "preset:lean", "preset:muon"
@@ -53,5 +54,6 @@ def checks(me):
     assert step(third, state)[0] != step(second, state)[0]
 
 
+@pytest.mark.soak
 def test_a_preset_sends_8_bits_for_the_matrices_of_muon_and_a_spec_stays():
     run_ranks(checks, ranks=2, backend=None)

@@ -32,6 +32,7 @@ def here_and_on_the_cpu(rank, options):
     return results
 
 
+@pytest.mark.soak(but=["dense-aa"])
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
 @pytest.mark.parametrize(
     ("options", "share", "error"),

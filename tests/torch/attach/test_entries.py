@@ -85,6 +85,7 @@ def clipped(rank, kind, spec=None, follow=True):
     return weights(model)
 
 
+@pytest.mark.soak(but=["ddp-preset:tiny"])
 @pytest.mark.parametrize(
     ("kind", "spec"), [("ddp", SMALL), ("ddp", TINY), ("fsdp2", TINY), ("fsdp1", TINY)]
 )
@@ -179,6 +180,7 @@ def folds(rank, ports, calls_compress):
     return files[-1] - files[1]
 
 
+@pytest.mark.soak(but=["None"])
 @pytest.mark.parametrize("method", [None, SMALL, DILOCO])
 def test_one_model_after_another(method):
     options = {"method": method, "backend": None}

@@ -145,6 +145,7 @@ def compiled(rank, kind, form, backend=None):
     return flat(model), torch.tensor(graphs)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("form", ["inside", "outside", "step"])
 def test_a_takeover_compiles_the_graphs_of_the_plain_job(kind, form):
@@ -230,6 +231,7 @@ def with_a_late_rank(rank):
     train(model)
 
 
+@pytest.mark.soak
 def test_a_late_rank_is_waited_for():
     assert TAKEN in run(with_a_late_rank, auto=LEAN).said
 
@@ -308,5 +310,6 @@ def moves_its_model_after_loading(rank):
     return train(model, optimizer=optimizer)
 
 
+@pytest.mark.soak
 def test_a_model_can_be_moved_between_loading_and_training():
     assert TAKEN in same(moves_its_model_after_loading, auto=LEAN, tolerance=LOSSY)

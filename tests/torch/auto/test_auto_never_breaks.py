@@ -172,6 +172,7 @@ def compiled(rank, reducer, fullgraph):
     return train(torch.compile(wrapped("ddp"), backend="eager", fullgraph=fullgraph))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("reducer", "fullgraph", "words"),
     [(True, False, TAKEN), ("python_reducer", True, "DDP's buckets")],
@@ -241,6 +242,7 @@ def with_head_outside(rank):
     return flat(model)
 
 
+@pytest.mark.soak
 def test_a_decision_between_the_passes_keeps_what_fsdp_has_unsharded():
     assert "WEIGHTS=delta" in same(with_head_outside, hosts="abab")
 

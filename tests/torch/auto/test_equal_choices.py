@@ -44,6 +44,7 @@ def tries_rates(rank, count, has_new_shapes):
     return holdings()[0] - threads, max(0, holdings()[1] - descriptors)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("count", "has_new_shapes"), [(3, True), (30, False), (8, True)])
 def test_many_models_leave_no_thread_and_those_of_one_shape_share_a_trial(count, has_new_shapes):
     results, said = run(tries_rates, count, has_new_shapes, auto=LEAN, timeout=600)

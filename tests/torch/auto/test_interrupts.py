@@ -58,7 +58,7 @@ def interrupted(rank, moment, kind):
     train(wrapped("ddp"), range(1))
 
 
-@pytest.mark.soak(but=["weights-KeyboardInterrupt", "backend-Preempted"])
+@pytest.mark.soak(but=["weights-KeyboardInterrupt"])
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, Preempted])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_the_program_gets_its_exception_and_can_go_on(moment, kind):

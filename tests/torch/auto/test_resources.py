@@ -203,6 +203,7 @@ def decides_twice(rank, trial_fails):
     return join.call_count
 
 
+@pytest.mark.soak(but=["False"])
 @pytest.mark.parametrize("trial_fails", [False, True])
 def test_a_second_decision_uses_the_connections_of_the_first(trial_fails):
     outcome = run(decides_twice, trial_fails, auto=LEAN)

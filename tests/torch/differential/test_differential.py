@@ -10,8 +10,9 @@ from .program import ENTRIES, Program, compose
 
 pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
 
-PROGRAMS = 198
+SEEDS_IN_CI, FURTHER_SEEDS = 66, 132
 AUTO_PROGRAMS = 17
+CALLED_ENTRIES = [entry for entry in ENTRIES if entry != "auto"]
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
 # a second optimizer's layer that is unfrozen in the last step of a warm-up.
 RARE = ((900523, "compress"), (900523, "overlap"), (900507, "horovod"), (415790, "sync"))
@@ -69,8 +70,7 @@ def _run(programs, device):
 
 
 def test_generated_programs_give_what_pytorch_gives(device):
-    others = [entry for entry in ENTRIES if entry != "auto"]
-    programs = runner.choose(PROGRAMS, 0, others, rotate=True, device=device)
+    programs = runner.choose(SEEDS_IN_CI, 0, CALLED_ENTRIES, rotate=True, device=device)
     for seed, entry in UNDER_THE_LAUNCHER:
         programs += runner.choose(1, seed, [entry], device=device, without=NEWEST_HABITS)
     # close() under join()
@@ -83,6 +83,12 @@ def test_generated_programs_give_what_pytorch_gives(device):
         programs += runner.choose(1, seed, ["lossy"], False, device, ["compiled"], {"lean": True})
     for seed, entry in RARE:
         programs += runner.choose(1, seed, [entry], device=device, without=LATER_HABITS)
+    _run(programs, device)
+
+
+@pytest.mark.soak
+def test_further_programs_give_what_pytorch_gives(device):
+    programs = runner.choose(FURTHER_SEEDS, SEEDS_IN_CI, CALLED_ENTRIES, rotate=True, device=device)
     _run(programs, device)
 
 

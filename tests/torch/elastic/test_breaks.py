@@ -2,6 +2,7 @@
 
 import copy
 
+import pytest
 import tersum.torch as tt
 import torch
 from members import SAMPLES, loss_of, run, sgd, shards, step
@@ -34,6 +35,7 @@ def resumed_after_a_break(host):
         assert before + after == everything and torch.equal(found, right), method
 
 
+@pytest.mark.soak
 def test_a_checkpoint_after_a_break_keeps_the_batch_that_was_not_trained_on(job):
     run(job, resumed_after_a_break, ranks=1)
 

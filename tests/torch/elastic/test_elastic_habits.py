@@ -31,6 +31,7 @@ def compiled(rank, method, ports):
     return results
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_compiled_step_trains_as_an_eager_one(job, method):
     first, second = job(compiled, method, [free_port() for _ in range(3)], **TWO)

@@ -102,6 +102,7 @@ def with_many_methods(host):
     return results
 
 
+@pytest.mark.soak
 def test_members_stay_equal_with_compression(job):
     options = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
     first, *others = run(job, with_many_methods, environment=options)

@@ -106,6 +106,7 @@ def inside_a_round(host, kind, folder):
             assert torch.equal(resumed, right), (method, all_ranks)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "ranks"), [("plain", 1), ("fsdp", 2)])
 def test_a_checkpoint_may_lie_inside_a_delayed_round(job, tmp_path, kind, ranks):
     run(job, inside_a_round, kind, tmp_path, ranks=ranks, environment={"TERSUM_STATUS_PORT": "0"})
@@ -136,6 +137,7 @@ def with_fewer_members(host, method):
     return before, result, after
 
 
+@pytest.mark.soak(but=["topk:ratio=0.2+ef21"])
 @pytest.mark.on_gpus(only=["topk:ratio=0.2+ef21"])
 @pytest.mark.parametrize(
     "method", ["topk:ratio=0.2+ef21", ROUNDS, "sync local:steps=4,delay=2|qint+ef"]
@@ -182,6 +184,7 @@ def with_local_steps(host, method):
             by_columns(host, method, STOP + 1, own, members=1)
 
 
+@pytest.mark.soak(but=["diloco:steps=6"])
 @pytest.mark.parametrize("method", ["diloco:steps=6", "local:steps=8,delay=2"])
 def test_other_members_start_from_the_mean_of_the_saved_ones(job, method):
     run(job, with_local_steps, method, members=3, ranks=1)
@@ -318,6 +321,7 @@ def inside_an_accumulation(host):
             assert torch.equal(found[0], right) and found[1] == steps
 
 
+@pytest.mark.soak
 def test_a_checkpoint_may_lie_inside_an_accumulation(job):
     run(job, inside_an_accumulation, ranks=1)
 

@@ -59,6 +59,7 @@ def failures(request, job, device):
     return {name: text for failures in ranks for name, text in failures.items()}
 
 
+@pytest.mark.soak(but=["* overlapped", "2 offloaded"])
 @pytest.mark.parametrize("name", CASES)
 def test_zero(failures, name):
     assert name not in failures, failures[name]

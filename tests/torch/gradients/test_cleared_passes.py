@@ -42,6 +42,7 @@ def test_a_cleared_pass_of_ddp_has_never_happened(job):
     job(clearing, ["ddp", "views", "unused"])
 
 
+@pytest.mark.soak
 def test_a_cleared_pass_of_fsdp_has_never_happened(job):
     job(clearing, ["fsdp2", "fsdp1", "original"])
 

@@ -109,6 +109,7 @@ def test_fsdp_delivers_what_is_owed(job):
     job(delivering, ["fsdp2", "fsdp1", "original"])
 
 
+@pytest.mark.soak
 def test_replicas_of_shards_deliver_what_is_owed(job):
     job(delivering, ["hsdp"], hosts="abcd")
 
@@ -309,6 +310,7 @@ def partly_applied(rank):
         compare(rank, in_two_parts("b12" * 4 + "bb1-"), spec, make=None)
 
 
+@pytest.mark.soak
 def test_ddp_keeps_the_residuals_if_only_a_part_of_several_passes_is_cleared(job):
     job(partly_applied, hosts="aab")
 

@@ -123,6 +123,7 @@ def resumed(rank):
         assert not torch.equal(train(side, third, range(3, 6)), right)
 
 
+@pytest.mark.soak
 def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(job):
     job(resumed)
 
@@ -158,6 +159,7 @@ def take_residuals(rank, state):
     return [*results, descend(side, model, [0 * noise(0)] * 8)]
 
 
+@pytest.mark.soak(but=["1"])
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_other_ranks_and_strategies_deliver_what_was_left_over(job, ranks):
     arrived, state = job(leave_residuals, ranks=ranks, device="cpu")[0]
@@ -263,6 +265,7 @@ def test_the_link_carries_a_sixth_of_the_gradients_and_the_counters_say_so():
             assert link - counters["bypassed_bytes"] < (dense - counters["bypassed_bytes"]) / 6
 
 
+@pytest.mark.soak
 def test_hybrid_strategies_compress_the_link_between_replicas():
     strategies = ["HYBRID_SHARD", "_HYBRID_SHARD_ZERO2"]
     ranks = run_on_hosts(traffic, strategies, hosts="aabb", backend="gloo")

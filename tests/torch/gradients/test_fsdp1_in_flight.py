@@ -136,6 +136,7 @@ def all_checks(rank):
     sharing_changes_neither_bits_nor_state(side)
 
 
+@pytest.mark.soak
 def test_counts_memory_offload_and_bits(job, device):
     job(all_checks, backend="simnccl" if device == "simgpu" else "tersum")
 

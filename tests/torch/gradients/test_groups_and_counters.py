@@ -73,7 +73,7 @@ def pause(rank, fails):
         loss.backward()
 
 
-@pytest.mark.soak(only=["tersum"])
+@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     job(pause, False, backend=backend, environment={"TERSUM_TIMEOUT_MS": "1500"})

@@ -58,6 +58,7 @@ def bytes_of_gradients(rank):
     return results
 
 
+@pytest.mark.soak(but=["aabbccdd"])
 @pytest.mark.parametrize("hosts", ["aaaabbbb", "aabbccdd"])
 def test_a_link_carries_under_a_third_of_a_rings_bytes(device, hosts):
     ranks = run_on_hosts(bytes_of_gradients, hosts=hosts, device=device)
@@ -187,6 +188,7 @@ def resume(rank, kind, folder):
     assert nn.utils.clip_grad_norm_ is clip and "clip_grad_norm_" not in vars(old)
 
 
+@pytest.mark.soak(but=["ddp"])
 @pytest.mark.everyday
 @pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", KINDS)
@@ -249,6 +251,7 @@ def descend(rank, kind, states, steps):
     return -flat(model.parameters()), pickled(tt.state_dict(model, all_ranks=True))
 
 
+@pytest.mark.soak(but=["abcd-aabb-ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("before, after", [("abcd", "aabb"), ("aabb", "aabb"), ("aabb", "abc")])
 def test_residuals_move_between_ranks_and_hosts_whole(job, kind, before, after):

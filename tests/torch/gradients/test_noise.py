@@ -47,6 +47,7 @@ def noise_after_steps(rank, kind, rules):
         )
 
 
+@pytest.mark.soak(but=["ddp"])
 @pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_one_line_names_the_harmed_layer_and_a_rule_that_mends_it(job, kind):

@@ -39,6 +39,7 @@ def through_dcp(rank, kind, all_ranks, folder):
     )
 
 
+@pytest.mark.soak(but=["ddp-False", "fsdp unfrozen-False"])
 @pytest.mark.parametrize("all_ranks", [False, True])
 @pytest.mark.parametrize("kind", ["ddp", "ddp momentum", "fsdp", "fsdp unused", "fsdp unfrozen"])
 def test_a_run_goes_on_with_the_same_bits_after_dcp(job, kind, all_ranks, tmp_path):

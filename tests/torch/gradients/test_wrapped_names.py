@@ -69,6 +69,7 @@ def toggled(rank):
             assert torch.equal(got, right), (kind, is_wrapped)
 
 
+@pytest.mark.soak
 def test_a_run_resumes_bitwise_identically_with_other_wrappers(job):
     job(toggled, ranks=3, backend="gloo", device="cpu")
 

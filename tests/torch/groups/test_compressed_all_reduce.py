@@ -70,6 +70,7 @@ def reduce_many_kinds(me):
     return results + repeats
 
 
+@pytest.mark.soak(but=["abc"])
 @pytest.mark.parametrize("hosts", ["abc", "aa"])
 def test_any_tensors_give_all_ranks_the_same_bits_with_new_draws(job, hosts, capfd):
     first, *others = job(reduce_many_kinds, hosts=hosts)

@@ -81,6 +81,7 @@ def errors_of(job, capfd, kind, *starts, own=None):
     return [output.partition(f"error of rank {rank}: ")[2].split("error of")[0] for rank in ranks]
 
 
+@pytest.mark.soak(but=["fsdp2-None-second7-rank 0 started without*"])
 @pytest.mark.parametrize(
     ("kind", "first", "second", "words"),
     [
@@ -126,6 +127,7 @@ def test_all_ranks_of_a_mesh_hear_of_one_misspelling(job, capfd):
     assert all(words in error for error in errors), errors
 
 
+@pytest.mark.soak(but=["first0-second0-None"])
 @pytest.mark.parametrize(
     ("first", "second", "own"),
     [

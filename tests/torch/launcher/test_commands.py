@@ -49,6 +49,7 @@ atexit.register(save)
 """
 
 
+@pytest.mark.soak(but=["words0"])
 @pytest.mark.parametrize("words", [["script.py"], ["-m", "script"], ["folder"]])
 def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
@@ -59,6 +60,7 @@ def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monke
     assert expected in run(sys.executable, "-m", "tersum.torch", "--local_rank=1", *words, "-x")
 
 
+@pytest.mark.soak
 def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     metrics = tmp_path / "metrics"
     launch(LOOP, tmp_path, compressor="preset:small", metrics=str(metrics))

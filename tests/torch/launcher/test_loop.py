@@ -93,6 +93,7 @@ def test_overlap_changes_no_bit(loop):
     assert loop("--resume", 4, compressor=SMALL).hashes == whole.hashes
 
 
+@pytest.mark.soak
 def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
     launch(LOOP, tmp_path, "--save", 4, compressor=SMALL)
     assert len(torch.load(tmp_path / "4-0.pt")["optimizer"]["tersum"]["0"]) == 2
@@ -113,6 +114,7 @@ def test_a_state_has_the_residuals_of_its_optimizers_tensors(tmp_path, habit):
     assert "this checkpoint lacks" not in output
 
 
+@pytest.mark.soak
 def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     words = "--steps", 24, "--spike", 4
     dense = launch(LOOP, tmp_path, *words, plain=True).first["loss"]

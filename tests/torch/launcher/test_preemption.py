@@ -43,6 +43,7 @@ def test_a_handler_saves_and_exits_and_the_job_resumes(tmp_path, job, has_residu
     assert has_residuals in (found, None)
 
 
+@pytest.mark.soak
 def test_some_moments_inside_our_hooks(tmp_path_factory):
     for job, fraction in preemption.moments(Job(), 2, seed=1):
         job = dataclasses.replace(job, trigger="our lines", unloads=False)

@@ -51,5 +51,6 @@ def on_the_device(rank):
     ]
 
 
+@pytest.mark.soak
 def test_it_depends_on_neither_layout_nor_device(job):
     job(on_the_device, ranks=1, backend=None)

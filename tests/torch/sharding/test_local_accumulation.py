@@ -49,7 +49,7 @@ def gives_the_plain_gradients(me, kind):
 
 
 @pytest.mark.everyday(only=["fsdp2-ab"])
-@pytest.mark.soak(only=["*-aabb"])
+@pytest.mark.soak(but=["fsdp2-ab", "fsdp1 flat-ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aba"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_are_those_of_plain_fsdp(job, kind, hosts):
@@ -78,7 +78,7 @@ def other_models(me, kind):
     close(Program(me, kind, dtype=torch.bfloat16).run(words), plain, "bf16", tolerance=5e-3)
 
 
-@pytest.mark.soak(only=["fsdp1-local:share=gpu"])
+@pytest.mark.soak(but=["fsdp2-local:share=gpu"])
 @pytest.mark.on_gpus_in_ci(only=["fsdp2-local", "fsdp1-local"])
 @pytest.mark.parametrize("place", ["local", "local:share=gpu"])
 @pytest.mark.parametrize("kind", KINDS[:2])
@@ -100,6 +100,7 @@ def throws_away(me, kind):
         close(Program(me, kind, net=with_frozen_layers()).run(words), plain, "frozen")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
 def test_zero_grad_between_micro_batches(job, kind):
     job(throws_away, kind, hosts="aabb")
@@ -234,6 +235,7 @@ def resumes(me, kind):
         assert 0 < (first.weights() - plain.weights()).norm() < 0.3 * moved.norm()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_lossy_run_resumes_bitwise(job, kind):
     job(resumes, kind, hosts="aabb", environment=SMALL_GRADIENTS_TOO)
@@ -256,7 +258,7 @@ def bytes_of_a_step(me):
         assert 100_000 < sent[1] <= 1.1 * sent[0], (kind, sent)
 
 
-@pytest.mark.soak(only=["aabb"])
+@pytest.mark.soak(but=["ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aabbcc"])
 def test_four_micro_batches_send_the_bytes_of_one(device, hosts):
     if device != "cpu":

@@ -167,6 +167,7 @@ def test_an_overflow_in_one_group_changes_no_replica_with_error_feedback(job):
     job(overflow_beside_equal_parts, hosts="aabb", backend="gloo", device="cpu")
 
 
+@pytest.mark.soak
 def test_uneven_splits_overflows_and_splits_by_hand_change_no_replica(job):
     variables = {"TERSUM_SLICE_BYTES": "8KiB"}
     job(other_sizes, hosts="aabb", backend="gloo", device="cpu", environment=variables)

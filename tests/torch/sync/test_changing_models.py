@@ -80,6 +80,7 @@ def changing(rank, entry, sparse):
     return flat(model)
 
 
+@pytest.mark.soak(but=["servers"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):
@@ -87,6 +88,7 @@ def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):
     assert_all_close(job(changing, entry, False, backend=backend), changing(None, "alone", False))
 
 
+@pytest.mark.soak(but=["sync bsp"])
 @pytest.mark.parametrize("entry", [*ENTRIES, "sync local"])
 def test_a_sparse_embedding_beside_them(job, entry):
     backend = "tersum" if "sync" in entry else None
@@ -188,6 +190,7 @@ def sgd_of_ones(rank, case):
     return flat(model)
 
 
+@pytest.mark.soak(but=["plain"])
 @pytest.mark.parametrize(
     "case", ["plain", "accumulation", "OneCycleLR", "new optimizer", "clipping"]
 )

@@ -34,6 +34,7 @@ def step_by_drawn_gradients(rank, settings):
     return {name: value.cpu() for name, value in model.state_dict().items()}
 
 
+@pytest.mark.soak(but=["settings0"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_all_ranks_have_the_weights_of_the_reference(job, settings):

@@ -389,7 +389,7 @@ def with_a_pause(rank, seconds):
         return str(error)
 
 
-@pytest.mark.soak(only=["tersum"])
+@pytest.mark.soak
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     short = {"TERSUM_TIMEOUT_MS": "500"}

@@ -105,7 +105,8 @@ def sharded_job(folder, device, fault):
 
 @pytest.mark.everyday(only=["scale"])
 @pytest.mark.soak(but=["scale"])
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.on_gpus
+@pytest.mark.on_gpus_in_ci(only=["sum", "hang"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, device, fault):
     if device == "cuda":
@@ -146,7 +147,9 @@ def borrowed(rank, shape):
     return after.device_peak - before.device, after.device - before.device
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.soak(but=["ab-shape1"])
+@pytest.mark.on_gpus
+@pytest.mark.on_gpus_in_ci(only=["ab-shape1"])
 @pytest.mark.parametrize(
     ("hosts", "shape"),
     [
@@ -268,6 +271,7 @@ def objections(rank, specs):
     return found
 
 
+@pytest.mark.soak
 def test_every_compressor_passes_it(device):
     info = subprocess.run([program("tersum-info"), "--json"], capture_output=True, check=True)
     methods = json.loads(info.stdout)["compressors"][1:]

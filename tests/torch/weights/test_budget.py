@@ -97,7 +97,7 @@ SHARDED = [
 REPLICATED = [("hsdp", "preset:lean", "none"), ("hybrid", "preset:lean", "none")]
 
 
-@pytest.mark.soak(only=["abc-cases0"])
+@pytest.mark.soak
 @pytest.mark.parametrize(("hosts", "cases"), [("abc", SHARDED[:3]), ("aabb", SHARDED + REPLICATED)])
 def test_a_small_budget_changes_no_bit(job, device, hosts, cases):
     job(same_bits, cases, hosts=hosts, backend="gloo" if device == "cpu" else "tersum")

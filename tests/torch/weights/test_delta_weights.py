@@ -156,6 +156,7 @@ def test_fsdp1_keeps_prefetching_and_the_bits_of_plain_fsdp(job):
     job(fsdp1_waits_late, hosts="ab")
 
 
+@pytest.mark.soak
 def test_replicas_and_smaller_groups_get_them_too(job):
     options = {"shape": (2, 2)}, {"reshard_after_forward": 2}
     job(replicas_and_smaller_groups, options, hosts="abab")

@@ -360,6 +360,7 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
         assert last == events, early
 
 
+@pytest.mark.soak
 def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
     job(one_rank_gathers_by_hand, hosts="aab")
 
