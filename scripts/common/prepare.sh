@@ -64,19 +64,24 @@ lock() {
   until flock --wait 20 9; do echo "== $1: waiting for another command that uses build/$1"; done
 }
 
-# build PRESET [TARGET...]: its output goes into two files, and what is wrong with it onto the screen.
-build() {
-  local logs=("build/$1/configure.log" "build/$1/build.log") targets=() is_strict=OFF
+# configure PRESET: its output goes into build/PRESET/configure.log. The caller holds the lock.
+configure() {
+  local is_strict=OFF
   # Warnings are errors with the compiler of CI. Another one may warn of more, which must not keep a user from testing.
   [[ ! $("${CXX:-c++}" -dumpfullversion 2> /dev/null) =~ ^16\.2\. ]] || is_strict=ON
   local options=(-DTERSUM_TESTS=ON "-DTERSUM_TORCH_PYTHON=$python" "-DCMAKE_COMPILE_WARNING_AS_ERROR=$is_strict")
   [[ $1 =~ ^(cuda|gcc13)$ ]] || nvidia-smi -L > /dev/null 2>&1 || options+=(-DTERSUM_CUDA=OFF)  # only what can run here
+  scripts/common/progress.sh "build/$1/configure.log" cmake --preset "$1" "${options[@]}"
+}
+
+# build PRESET [TARGET...]: its output goes into two files, and what is wrong with it onto the screen.
+build() {
+  local logs=("build/$1/configure.log" "build/$1/build.log") targets=()
   [ $# -eq 1 ] || targets=(--target "${@:2}")
   lock "$1"
   rm -f "${logs[@]}"
   {
-    scripts/common/progress.sh "${logs[0]}" cmake --preset "$1" "${options[@]}" &&
-      scripts/common/progress.sh "${logs[1]}" cmake --build --preset "$1" -j "$jobs" "${targets[@]}"
+    configure "$1" && scripts/common/progress.sh "${logs[1]}" cmake --build --preset "$1" -j "$jobs" "${targets[@]}"
   } 9>&- | sed -u "s/^ \+/   $1: build, /" && return
   grep -shE -A2 'error|FAILED|CMake Error' "${logs[@]}" | head -n 40
   echo "== $1: does not build; all of it is in ${logs[*]}"

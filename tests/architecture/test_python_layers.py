@@ -67,6 +67,7 @@ def test_a_removed_module_leaves_the_table(copy):
     ]
 
 
+@pytest.mark.soak
 def test_the_check_of_the_tree_fails_for_a_circle(copy):
     plant(copy, "torch/_elastic/job.py", "from .._compress import compress")
     command = [sys.executable, "-B", ROOT / "tests/architecture/architecture.py", copy]
@@ -85,7 +86,7 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
     assert unnamed[0] == "tests/torch/attempt"
 
 
-@pytest.mark.soak(but=["dist.barrier*"])
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("code", "owner", "words"),
     [

@@ -124,6 +124,7 @@ def link_between_hosts(rank):
     return "\n".join([*check.link(), *check.gain()])
 
 
+@pytest.mark.soak
 def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
     if device != "cpu":
         pytest.skip("the same on all devices")

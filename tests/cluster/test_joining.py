@@ -86,6 +86,7 @@ def test_two_containers_with_one_host_name(cluster):
     )
 
 
+@pytest.mark.soak
 def test_pods_whose_names_come_late_beside_services_called_tersum(cluster):
     nodes = cluster.lan(2)
     services = {

@@ -173,6 +173,7 @@ def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
         assert metrics["tersum_residual_norm", name] == pytest.approx(error * 20_000**0.5, rel=0.3)
 
 
+@pytest.mark.soak
 def test_metrics_count_a_call_that_times_out(cluster):
     own = {"TERSUM_METRICS": "metrics", "TERSUM_TIMEOUT_MS": 3000}
     job = start_job(cluster.lan(2), "rank.py", "steps:2:1", **own)

@@ -95,6 +95,7 @@ def test_connections_follow_delay_and_rate(cluster, milliseconds, variables, is_
     assert one == other and is_right(int(one))
 
 
+@pytest.mark.soak
 def test_near_hosts_take_several_flows_at_one_port_and_get_the_bits_of_one(cluster):
     nodes, digests = cluster.lan(2), set()
     for node in nodes:

@@ -158,6 +158,7 @@ def test_a_failure_in_the_last_save_of_an_elastic_job_gives_the_exit_status(site
     assert job.child.returncode == 7
 
 
+@pytest.mark.soak
 def test_replacements_do_not_wait_for_an_elastic_job_whose_members_have_all_failed(site):
     rank = (*PYTHON, PROGRAMS.parents[1] / "multiprocess/elastic/ending_rank.py", "elastic", "all")
     job = site.launch(TERSUM_RUN, "--elastic", "-n2", "-Ha,b", *rank, TERSUM_JOIN_TIMEOUT_MS="1h")

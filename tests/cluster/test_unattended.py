@@ -216,6 +216,7 @@ def test_at_the_limit_ranks_wait_but_heartbeats_and_the_other_stream_do_not(site
     job.end()
 
 
+@pytest.mark.soak
 def test_a_stalled_reader_keeps_neither_ranks_from_saving_nor_the_job_from_ending(site):
     flood = f"(yes {LINE} | head -n 33000; mark printed; await go; mark floods; yes {LINE}) &"
     ranks_do(site, f"trap 'seq 100000; mark saved; exit 0' TERM; {flood} await end")

@@ -62,6 +62,7 @@ def test_horovod_uses_it():
     assert output.count("compressed") == 2 and "TERSUM_AUTO" not in output
 
 
+@pytest.mark.soak
 @pytest.mark.one_case_in_ci
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_tersum_auto_uses_it(tmp_path, kind):

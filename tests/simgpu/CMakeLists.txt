@@ -1,6 +1,6 @@
 # Tests of the simulated GPU itself, and of the GPU code on it. Labels:
 #   gpu          all of them, with cuda_test and src_device_test: scripts/test_simgpu.sh runs them on 4 GPUs
-#   choice       those that every CI run takes: scripts/test.sh simgpu
+#   choice       those that CI takes: scripts/test.sh simgpu
 #   each_count   cuda_test and src_device_test: test_simgpu.sh runs them, and the choice, on 1, 2 and 8 GPUs too
 if(NOT TERSUM_SIMGPU)
   return()

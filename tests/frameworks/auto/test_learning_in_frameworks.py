@@ -127,6 +127,7 @@ def distils(rank, version, is_frozen, saves_at):
     return statistics(teacher)["link_sent_bytes"] - before
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("saves_at", [3, 0])
 @pytest.mark.parametrize("is_frozen", [False, True])
 @pytest.mark.parametrize("version", [2, 1])

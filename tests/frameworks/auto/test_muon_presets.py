@@ -107,6 +107,7 @@ def train_engine(rank):
     return flat(engine)
 
 
+@pytest.mark.soak
 def test_deepspeeds_muon_gets_8_bits_and_stays_nearer_to_plain():
     plain = run(train_engine).results[0]
     lean, four = (run(train_engine, auto=spec) for spec in (LEAN, FOUR_BITS))

@@ -177,6 +177,7 @@ def sends_in_many_ways(rank):
     return sent
 
 
+@pytest.mark.soak
 def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
     (sent, _), said = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts)
     announced = re.findall(rf"{TAKEN} (?:the weights of )?\w+ of (\w+)", said)

@@ -29,6 +29,7 @@ def trained(rank, secondary_ranks):
     return found
 
 
+@pytest.mark.soak(but=["aabb-2"])
 @pytest.mark.quick(only=["aabb-2"])
 @pytest.mark.parametrize(("hosts", "secondary_ranks"), [("aabb", 2), ("abab", 2)])
 def test_it_gives_the_plain_weights_and_compresses_what_crosses_hosts(hosts, secondary_ranks):

@@ -372,6 +372,8 @@ def slow_failures(device):
     return failures_of(WAITING, device, backend="gloo", hosts="ab", environment=variables)
 
 
+@pytest.mark.soak
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("name", WAITING)
 def test_waiting_payloads_on_two_ranks(slow_failures, name):
     assert name not in slow_failures, slow_failures[name]

@@ -149,6 +149,7 @@ def test_a_bad_spec_is_an_error_before_the_first_step(train, capsys, kind, spec)
     assert "step 0" not in capsys.readouterr().out
 
 
+@pytest.mark.soak
 @pytest.mark.everyday(only=["ddp-ab", "fsdp2-aabb"])
 @pytest.mark.parametrize(("kind", "hosts"), [("ddp", "ab"), ("fsdp1", "ab"), ("fsdp2", "aabb")])
 def test_the_named_variables_repeat_the_run_under_the_launcher(train, kind, hosts):

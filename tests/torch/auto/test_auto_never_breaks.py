@@ -377,6 +377,7 @@ def behind_firewalls(walled):
     return start
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("kind", "spec", "hosts", "walled", "words"),
     [

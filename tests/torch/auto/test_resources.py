@@ -90,7 +90,7 @@ def evaluates_trains_and_loads(rank, size):
     return before, loaded
 
 
-@pytest.mark.soak(only=["aaaabbbb-*"])
+@pytest.mark.soak
 @pytest.mark.parametrize(("hosts", "room", "batches"), [("aab", 4, 3), ("aaaabbbb", 64, 48)])
 def test_the_loaders_of_a_container_get_all_of_its_shared_memory(tmp_path, hosts, room, batches):
     with container(tmp_path, f"{room}m") as before:

@@ -10,7 +10,7 @@ from .program import ENTRIES, Program, compose
 
 pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
 
-SEEDS_IN_CI, FURTHER_SEEDS = 66, 132
+SEEDS_IN_CI, FURTHER_SEEDS = 33, 165
 AUTO_PROGRAMS = 17
 CALLED_ENTRIES = [entry for entry in ENTRIES if entry != "auto"]
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;

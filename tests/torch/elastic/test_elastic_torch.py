@@ -227,6 +227,7 @@ def paused(rank, folder, method):
     return weights(model), ranks
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_rank_that_wakes_joins_anew(job, tmp_path, method):
     environment = {**PATIENT, "TERSUM_HEARTBEAT_TIMEOUT_MS": "4000"}

@@ -220,6 +220,7 @@ def in_a_folder(host, folder):
     assert torch.equal(found, right) and rest == epochs[1:] == [(1, 1), (2, 2)]
 
 
+@pytest.mark.soak
 def test_distributed_checkpoints_take_the_job(job, device, tmp_path):
     if device == "simgpu":
         pytest.skip("the stand-in for NCCL has no gather()")
@@ -355,6 +356,7 @@ def wrong_checkpoints(host):
     job.close()
 
 
+@pytest.mark.soak
 def test_checkpoints_that_do_not_fit_are_refused(job):
     run(job, wrong_checkpoints)
 

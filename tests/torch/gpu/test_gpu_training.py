@@ -177,7 +177,6 @@ def run_example(rank, arguments):
     return re.findall(r"in the end ([0-9.]+);.* weights (\w+)", output.getvalue())
 
 
-@pytest.mark.soak(only=["--no-overlap"])
 @pytest.mark.parametrize("overlap", ["--no-overlap", "--overlap"])
 def test_the_transformer_of_the_example_trains_on_two_hosts(job, device, overlap, tmp_path):
     specs = ["none", "preset:small", "preset:lean"]

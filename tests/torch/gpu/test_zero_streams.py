@@ -59,7 +59,6 @@ def failures(request, job, device):
     return {name: text for failures in ranks for name, text in failures.items()}
 
 
-@pytest.mark.soak(but=["* overlapped", "2 offloaded"])
 @pytest.mark.parametrize("name", CASES)
 def test_zero(failures, name):
     assert name not in failures, failures[name]

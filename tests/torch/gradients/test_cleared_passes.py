@@ -71,6 +71,7 @@ def optimizers(rank):
     assert torch.equal(got.play("zbsx" * 4 + "zbs"), Run(rank).play("zbs" * 5))
 
 
+@pytest.mark.soak
 def test_it_is_undone_with_any_optimizer(job):
     job(optimizers)
 

@@ -57,7 +57,7 @@ def train_whole_and_stopped(rank, method, folder):
     return untested, resumed, parts
 
 
-@pytest.mark.soak(but=["sync"])
+@pytest.mark.soak
 @pytest.mark.on_gpus
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
 def test_neither_tests_nor_a_stop_change_a_training_or_its_bytes(job, method, tmp_path):

@@ -110,6 +110,7 @@ def _train(rank, how):
     return said, next(model.parameters()).detach()
 
 
+@pytest.mark.soak
 def test_a_compressor_that_nothing_uses_gets_one_warning():
     (first, _), (second, _) = run_ranks(_train, "plain", environment=SMALL)
     assert len(first) == 1

@@ -80,7 +80,7 @@ def changing(rank, entry, sparse):
     return flat(model)
 
 
-@pytest.mark.soak(but=["servers"])
+@pytest.mark.soak(but=["sync bsp"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):

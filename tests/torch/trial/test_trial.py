@@ -105,8 +105,7 @@ def sharded_job(folder, device, fault):
 
 @pytest.mark.everyday(only=["scale"])
 @pytest.mark.soak(but=["scale"])
-@pytest.mark.on_gpus
-@pytest.mark.on_gpus_in_ci(only=["sum", "hang"])
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, device, fault):
     if device == "cuda":
@@ -148,8 +147,7 @@ def borrowed(rank, shape):
 
 
 @pytest.mark.soak(but=["ab-shape1"])
-@pytest.mark.on_gpus
-@pytest.mark.on_gpus_in_ci(only=["ab-shape1"])
+@pytest.mark.on_gpus_in_ci
 @pytest.mark.parametrize(
     ("hosts", "shape"),
     [

@@ -65,7 +65,7 @@ def trial_and_job(rank):
 
 
 @pytest.mark.on_gpus
-@pytest.mark.on_gpus_in_ci(only=["ab-24576"])
+@pytest.mark.on_gpus_in_ci(only=["ab-24576", "aabb-1024"])
 @pytest.mark.parametrize(("hosts", "mib"), [("ab", 24576), ("aabb", 24576), ("aabb", 1024)])
 def test_rounds_slices_and_calls_are_those_of_the_job(device, hosts, mib):
     if device != "simgpu":
