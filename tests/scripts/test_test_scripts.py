@@ -15,6 +15,7 @@ TOOLS = {
     "bin/cmake": """
         [ "$1" != --build ] || echo "$3 ${*:6}" >> builds
         [ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }
+        [ "$2" != "${MISCONFIGURED:-}" ] || { echo "CMake Error: in $2"; exit 1; }
     """,
     "bin/ctest": """
         echo "$2 ${*:13}" >> calls
@@ -104,11 +105,11 @@ def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
     assert found == (1, "1 passed, 1 failed", [EVERYDAY])
 
 
-def test_ci_runs_everything_once_and_counts_a_build_that_fails_in_the_background(run):
-    status, counts, calls = run(".ci/run", BROKEN="simgpu")
+def test_ci_runs_everything_once_and_counts_a_failure_in_the_background(run):
+    status, counts, calls = run(".ci/run", MISCONFIGURED="simgpu")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == EVERYDAY and len(set(calls)) == len(calls)
-    assert {REST, CHOICE, "docs.sh", "lint.sh", "check_syntax.py"} < set(calls)
+    assert {REST, CHOICE, "docs.sh", "check_syntax.py"} < set(calls)
 
 
 def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
@@ -123,7 +124,7 @@ def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
 def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
     assert run(".ci/run")[0] == 0
     rows = (tmp_path / "build/times.md").read_text().splitlines()
-    assert rows[-2:] == ["| release | a | 45 |", "| | 1 quicker suites | 15 |"]
+    assert rows[-2:] == ["| release | a | 45 |", "| | 0 quicker suites | 0 |"]
     assert {"everyday", "rest", "lint,", "all"} < {row.split()[1] for row in rows if " " in row}
 
 
@@ -131,9 +132,10 @@ def test_the_two_commands_of_ci_test_every_preset_between_them(run):
     assert run(".ci/run", "--short")[::2] == (2, [])
     usual = {call.split()[0] for call in run(".ci/run")[2]}
     both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
-    assert {"build/release", "build/simgpu"} < usual
+    assert {"build/release", "lint.sh"} < usual
     scripts = {"test_gcc13.sh", "test_package.sh", "test_releases.sh"}
-    assert both - usual == {"build/asan-ubsan", "build/tsan", "build/cuda", *scripts}
+    presets = {"build/simgpu", "build/asan-ubsan", "build/tsan", "build/cuda"}
+    assert both - usual == presets | scripts
 
 
 def test_the_jobs_of_the_workflow_run_all_parts_of_both_commands(run, tmp_path):
@@ -151,7 +153,7 @@ def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path)
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
     assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
         0,
-        "6 passed, 0 failed, 0 skipped",
+        "7 passed, 0 failed, 0 skipped",
     )
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"
