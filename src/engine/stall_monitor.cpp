@@ -19,8 +19,8 @@ constexpr Clock::duration kLeastPace = 5ms;
 constexpr Clock::duration kDrainGrace = 1s, kLastDrainGrace = 100ms;
 constexpr Clock::duration kLeaveGrace = 2s;  // for data of a rank that has left to arrive
 constexpr Clock::duration kPause = 2s;       // a timer that is so late: the process has stood still
-// Ticks are short and apart, so that the engine has time to end very many operations. And one that
-// is overdue when the engine first sees it does not make the timer late, as a pause does.
+// Ticks are short and apart, so that the engine has time to end very many operations. The gap also
+// keeps an operation that is overdue when it is first watched from looking like a pause.
 constexpr int kMostLooks = 1024;
 constexpr Clock::duration kBetweenTicks = 5ms;
 constexpr std::size_t kMostAnswers = 8;  // that are kept of one operation
