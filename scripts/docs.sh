@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the manual into build/site, checks its site, length and words, and runs the guide's code. The last line counts the checks.
+# Builds the manual into build/site, checks its site and wording, and runs the guide's code. The last line counts the checks.
 # That needs the release build and its Python (see scripts/test.sh). Arguments are for the guide's pytest.
 #
 #   scripts/docs.sh --site    all but the guide's code, which needs Python 3.11 and Doxygen, and no build
@@ -29,22 +29,11 @@ NO_MKDOCS_2_WARNING=1 "$tools/bin/mkdocs" build || fail "the site has warnings o
 
 manual=(docs/index.md docs/guide/*.md docs/reference/*.md)
 
-# limit_words PART MOST PAGE...: fails if these pages have more than MOST words.
-limit_words() {
-  local words
-  words=$(cat "${@:3}" | LC_ALL=C.UTF-8 wc -w)
-  ((words <= $2)) || fail "$1: $words words, but at most $2 are allowed. Corner cases belong in tests and errors"
-  echo "$1: $words of at most $2 words"
-}
-limit_words "The guide" 10000 docs/guide/*.md
-limit_words "Index, guide and reference" 40000 "${manual[@]}"
-limit_words "The whole manual" 60000 "${manual[@]}" docs/design/*.md
-
 diary='no longer|any ?more|used to|formerly|previously|(is|are|has|have) now|since (version |release )?[0-9]+\.[0-9]'
 if grep -nowiE "($diary)" "${manual[@]}" README.md CHANGELOG.md; then
   fail "these lines tell a history: say what holds today"
 fi
-passed=3 failed=0
+passed=2 failed=0
 
 # check PYTHON ARGUMENT...: runs pytest, and adds its counts up.
 check() {

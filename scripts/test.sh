@@ -1,20 +1,17 @@
 #!/usr/bin/env bash
 # Builds and runs the tests:
 #
-#   scripts/test.sh                       the everyday tests: every module, DDP, FSDP2 and TERSUM_AUTO
-#   scripts/test.sh --changed [COMMIT]    the tests of what differs from COMMIT (HEAD), and the quick ones of the layers above
-#   scripts/test.sh --full                all but the soak tests; it installs the frameworks, Slurm and two MPIs
-#   scripts/test.sh --rest                only what --full adds
-#   scripts/test.sh --all                 also the soak tests and the exhaustive variants
-#   scripts/test.sh --soak                only what --all adds to --full
-#   scripts/test.sh --choice              those of the soak tests that CI takes
-#   scripts/test.sh asan-ubsan tsan       the quick ones under sanitizers
-#   scripts/test.sh simgpu                a choice of the GPU tests, on simulated GPUs
+#   scripts/test.sh                       the everyday tier: every module, DDP, FSDP2 and TERSUM_AUTO
+#   scripts/test.sh --ci                  the CI tier on CPUs; it installs the frameworks, Slurm and two MPIs
+#   scripts/test.sh --long                the long tier on CPUs
+#   scripts/test.sh --changed [COMMIT]    CI's tests of what differs from COMMIT (HEAD), and the everyday tests of the layers above
+#   scripts/test.sh simgpu                the CI tier on simulated GPUs; scripts/test_simgpu.sh adds the long tier
+#   scripts/test.sh asan-ubsan tsan       the C++ tests under sanitizers
 #   scripts/test.sh cuda                  compiles the GPU code with nvcc for 7.5 and 9.0, and runs what needs no GPU
 #   scripts/test.sh gcc13                 the tests of C++, and the everyday ones of Python; scripts/test_gcc13.sh prepares it
-#   scripts/test.sh --build [PRESET...]   only builds, and installs, all that --full needs
+#   scripts/test.sh --build [PRESET...]   only builds and installs what the tests need
 #
-# The options that choose tests matter to the presets release (the default), dev and debug.
+# The options that choose a tier apply to the presets release (the default), dev and debug. tests/README.md explains the tiers.
 #
 # The everyday tests need a compiler, the libraries and PyTorch. scripts/setup.sh installs the first two if they are
 # missing. Python's packages go into build/torch, unless TERSUM_TORCH_PYTHON names a Python that has them.
@@ -30,14 +27,11 @@ while [ $# -gt 0 ]; do
   case $argument in
     --changed) since=HEAD && [[ ${1:--} != -* ]] && since=$1 && shift ;;
     --build) only_build=1 run=test ;;
-    --full) chosen=(-LE soak) run=test ;;
-    --rest) chosen=(-LE 'soak|everyday') run=rest ;;
-    --all) chosen=() run=test ;;
-    --soak) chosen=(-L soak) run=soak ;;
-    --choice) chosen=(-L soak -L choice) run=soak ;;
+    --ci) chosen=(-LE 'everyday|long') run=ci ;;
+    --long) chosen=(-L long) run=long ;;
     release | dev | debug | asan-ubsan | tsan | simgpu | cuda | gcc13) presets+=("$argument") ;;
     -h | --help) sed -n '2,/^set/{/^#/s/^# \?//p}' "scripts/${0##*/}" && exit ;;
-    -*) echo "test.sh: unknown option $argument; there are --changed, --full, --rest, --all, --soak, --choice, --build" >&2 && exit 2 ;;
+    -*) echo "test.sh: unknown option $argument; there are --ci, --long, --changed, --build" >&2 && exit 2 ;;
     *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda, gcc13" >&2 && exit 2 ;;
   esac
 done
@@ -129,9 +123,9 @@ for i in "${!presets[@]}"; do
   select=("${chosen[@]}") wrapper=() at_once=$((jobs + 2))
   case $preset in
     release) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/release)") ;;
-    asan-ubsan | tsan) select=(-LE slow -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
-    simgpu) select=(-L choice -LE soak) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
-    gcc13) select=(-LE soak -R '^[A-Z]|_test\.|^python\.(everyday|package)$|^torch\.like_gloo$') ;;  # GoogleTest's names come first
+    asan-ubsan | tsan) select=(-LE no_sanitizers -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
+    simgpu) select=(-L gpu -LE long) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
+    gcc13) select=(-LE long -R '^[A-Z]|_test\.|^python\.(everyday|package)$|^torch\.like_gloo$') ;;  # GoogleTest's names come first
     cuda) select=(-R '^cuda_test\.') ;;
   esac
   # Thread sanitizer of older compilers cannot live with much randomised addresses.

@@ -29,7 +29,7 @@ passed=${BASH_REMATCH[1]} failed=${BASH_REMATCH[2]}
 
 echo "== JAX"
 if PYTHONPATH=$build/python:$PWD/tests/harness/startup BUILD_UNDER_TEST=$build \
-  scripts/common/progress.sh "$log" python -m pytest -q -rpfE -m 'not soak' tests/frameworks/jax; then
+  scripts/common/progress.sh "$log" python -m pytest -q -rpfE --tier=ci tests/frameworks/jax; then
   passed=$((passed + $(grep -c '^PASSED ' "$log")))
 else
   tail -n 200 "$log"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs all GPU tests of C++, PyTorch and Horovod on simulated GPUs (tests/simgpu/README.md):
 #
-#   scripts/test_simgpu.sh          all on 4 GPUs; those of C++ and CI's choice on 1, 2 and 8 too
+#   scripts/test_simgpu.sh          all on 4 GPUs; those of C++ and of CI on 1, 2 and 8 too
 #   scripts/test_simgpu.sh 2 4      all on each of these numbers
 #
 # Each number stands for another card and driver, unless SIMGPU_CAPABILITY and SIMGPU_DRIVER are set.
@@ -27,7 +27,7 @@ for count in "${counts[@]}"; do
   log=build/simgpu/on-$count.log report=$PWD/build/simgpu/on-$count.xml
   echo "== GPUs: $count, of compute capability ${capability%?}.${capability: -1}, with a driver for CUDA $driver"
   chosen=(-L gpu)
-  if [ $# -eq 0 ] && [ "$count" -ne 4 ]; then chosen+=(-L 'choice|each_count'); fi
+  if [ $# -eq 0 ] && [ "$count" -ne 4 ]; then chosen+=(-E '\.long$|^simgpu\.(chaos|planted_|turing)'); fi
   rm -f "$report"
   # An engine that spins would take the CPU from the simulated GPU that it waits for.
   SIMGPU_DEVICES=$count SIMGPU_CAPABILITY=$capability SIMGPU_DRIVER=$driver TERSUM_SPIN_US=0 scripts/common/progress.sh "$log" \

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests horovod.tensorflow and horovod.keras. The last line counts the tests.
 #
-#   scripts/test_tensorflow.sh --quick          one job with Keras 3 on TensorFlow, as in CI
+#   scripts/test_tensorflow.sh --ci             one job with Keras 3 on TensorFlow, as in CI
 #   scripts/test_tensorflow.sh [ARGUMENT...]    also with tf-keras, JAX and PyTorch; the arguments are for pytest
 #   scripts/test_tensorflow.sh --releases       older releases of TensorFlow and Keras, which need python3.11
 #
@@ -27,8 +27,8 @@ install() {
 
 [ -x build/release/src/tools/tersum-run ] || fail "there is no build: run scripts/test.sh --build release"
 install build/tensorflow -r $folder/requirements.txt
-if [ "${1:-}" = --quick ]; then
-  set -- -m quick
+if [ "${1:-}" = --ci ]; then
+  set -- -m ci
 elif [ "${1:-}" = --releases ]; then
   for release in 2.12 2.13 2.15; do
     interpreter=python3.11 install build/tensorflow-$release cloudpickle pytest "tensorflow-cpu==$release.*"

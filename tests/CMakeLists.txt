@@ -45,18 +45,18 @@ target_compile_options(tersum_test_numbers PRIVATE -O2 -fno-sanitize=all)
 # All that the tests with the label `everyday` need. `scripts/test.sh` builds and runs only these.
 add_custom_target(everyday_tests)
 
-# tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|slow|soak ...] [PROCESSES n] [TIMEOUT seconds]):
+# tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|no_sanitizers|long ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
 # MANY: so many small tests in one thread that starting a process for each would take longer than they do. They run in a few
 # processes. So do all tests under sanitizers, which take long to start. TOGETHER: the same for tests that compute little.
-# EVERYDAY: they are everyday tests. With MANY or TOGETHER, WITH_REST says that some have the mark kRest. Those run as
-# <name>.rest.N.
+# The tests run in CI, unless EVERYDAY or the label `long` names another tier. With MANY or TOGETHER, WITH_LONG says that
+# some have the mark kLong. Those run as <name>.long.N.
 function(tersum_test name)
-  cmake_parse_arguments(TEST "MANY;TOGETHER;EVERYDAY;WITH_REST" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS" ${ARGN})
+  cmake_parse_arguments(TEST "MANY;TOGETHER;EVERYDAY;WITH_LONG" "PROCESSES;TIMEOUT" "SOURCES;LIBS;LABELS" ${ARGN})
   if(NOT TEST_LABELS)
     set(TEST_LABELS cpu)
   endif()
-  set(other_labels ${TEST_LABELS})
+  set(long_labels ${TEST_LABELS} long)
   if(TEST_EVERYDAY)
     list(APPEND TEST_LABELS everyday)
     add_dependencies(everyday_tests ${name})
@@ -67,7 +67,7 @@ function(tersum_test name)
   if(NOT TEST_TIMEOUT)
     set(TEST_TIMEOUT 120)
   endif()
-  if(TERSUM_SANITIZE AND slow IN_LIST TEST_LABELS)
+  if(TERSUM_SANITIZE AND no_sanitizers IN_LIST TEST_LABELS)
     return()  # it would not be run
   endif()
   add_executable(${name} ${TEST_SOURCES})
@@ -85,14 +85,14 @@ function(tersum_test name)
     foreach(index RANGE 1 ${processes})
       math(EXPR shard "${index} - 1")
       set(names ${name}.${index})
-      if(TEST_WITH_REST AND NOT TERSUM_SANITIZE)
-        add_test(NAME ${name}.${index} COMMAND ${name} --unmarked=rest)
-        add_test(NAME ${name}.rest.${index} COMMAND ${name} --marked=rest)
-        list(APPEND names ${name}.rest.${index})
+      if(TEST_WITH_LONG AND NOT TERSUM_SANITIZE)
+        add_test(NAME ${name}.${index} COMMAND ${name} --unmarked=long)
+        add_test(NAME ${name}.long.${index} COMMAND ${name} --marked=long)
+        list(APPEND names ${name}.long.${index})
       else()
         add_test(NAME ${name}.${index} COMMAND ${name})
       endif()
-      set_tests_properties(${names} PROPERTIES LABELS "${other_labels}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES} COST 10
+      set_tests_properties(${names} PROPERTIES LABELS "${long_labels}" TIMEOUT ${timeout} PROCESSORS ${TEST_PROCESSES} COST 10
         ENVIRONMENT "${environment};GTEST_TOTAL_SHARDS=${processes};GTEST_SHARD_INDEX=${shard}")
       set_tests_properties(${name}.${index} PROPERTIES LABELS "${TEST_LABELS}")
     endforeach()
@@ -116,9 +116,9 @@ if(DEFINED ENV{TERSUM_TORCH_PYTHON})
 endif()
 set(TERSUM_TORCH_PYTHON ${python} CACHE FILEPATH "A Python that has PyTorch; what needs that is skipped without")
 
-# tersum_soak(<test>...): soak tests and exhaustive variants, which only `scripts/test.sh --all` runs.
-function(tersum_soak)
-  set_property(TEST ${ARGN} APPEND PROPERTY LABELS soak)
+# tersum_long(<test>...): these belong to the long tier.
+function(tersum_long)
+  set_property(TEST ${ARGN} APPEND PROPERTY LABELS long)
 endfunction()
 
 # tersum_everyday(<test>...): these are everyday tests. Add the targets that they need to everyday_tests.
@@ -138,5 +138,5 @@ foreach(part IN LISTS parts)
   add_subdirectory(${folder})
 endforeach()
 if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
-  add_remaining_pytest_suites()
+  add_cpu_pytest_suites()
 endif()

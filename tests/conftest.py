@@ -7,20 +7,13 @@ from pathlib import Path
 
 import pytest
 from marks import (  # noqa: F401
+    pytest_addoption,
     pytest_collection_modifyitems,
+    pytest_configure,
     pytest_pycollect_makeitem,
     pytest_sessionfinish,
 )
 from rank_processes import has_own_backend, run_ranks
-
-
-def pytest_addoption(parser):
-    parser.addoption(
-        "--device",
-        default="cpu",
-        choices=["cpu", "simgpu", "cuda"],
-        help="where the ranks keep their tensors",
-    )
 
 
 def _tell_progress(words):

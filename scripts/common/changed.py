@@ -3,9 +3,8 @@
 usage: changed.py plan COMMIT    says what will run, and prints that plan as JSON
        changed.py ctest BUILD    prints the numbers of CTest's tests for the plan in $CHOSEN_TESTS
 
-A changed part gets all the tests that CI has for it, and the parts above it get their quick ones.
+A changed part gets all of its CI tests, and the parts above it get their everyday tests.
 The parts are the layers in docs/design/python.md, and the rows of a table in tests/README.md.
-A changed layer also gets the first case of each test with a plain soak mark, which CI never runs.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"
 ON_GPUS = {"cuda", "simgpu", "src/device", "torch/gpu"}  # These run only in the preset simgpu.
-PLAIN_SOAK_MARK = re.compile(r"mark\.soak\b(?!\(\s*(only|but|long=True))")  # as in marks.py
 
 
 class Part(NamedTuple):
@@ -33,7 +31,6 @@ class Part(NamedTuple):
     paths: list[str]  # files, folders, or patterns as in a shell
     whole: list[str]
     quick: list[str]
-    is_layer: bool = False
 
     def has(self, file: str) -> bool:
         """Returns whether the file belongs to this part."""
@@ -48,7 +45,7 @@ def read_parts() -> list[Part]:
         stems = [f"integrations/{entry.replace('.', '/')}" for entry in layer.entries]
         above = [folder for other in layers[index + 1 :] for folder in other.tests]
         paths = [*stems, *(f"{stem}.py" for stem in stems)]
-        parts.append(Part(layer.name, paths, layer.tests, above, is_layer=True))
+        parts.append(Part(layer.name, paths, layer.tests, above))
     text = (TESTS / "README.md").read_text(encoding="utf-8")
     table = text.split("<!-- changed:begin -->")[1].split("<!-- changed:end -->")[0]
     others = []
@@ -104,14 +101,8 @@ def changed_files(commit: str) -> list[str]:
     return files
 
 
-def has_plain_soak_tests(folder: str) -> bool:
-    """Returns whether this folder below tests/ has tests of which a change runs one case."""
-    files = (TESTS / folder).glob("test_*.py")
-    return any(PLAIN_SOAK_MARK.search(file.read_text(encoding="utf-8")) for file in files)
-
-
 def plan(files: list[str]) -> dict[str, list[str]]:
-    """Returns the changed parts, and the folders whose tests run, whole or only the quick ones."""
+    """Returns the changed parts, and the folders whose CI tests or only everyday tests run."""
     parts = read_parts()
     changed = [next(part for part in parts if part.has(file)) for file in files]
     whole = {folder for part in changed for folder in part.whole}
@@ -119,34 +110,22 @@ def plan(files: list[str]) -> dict[str, list[str]]:
     quick = {folder for part in changed for folder in part.quick} - whole - ON_GPUS
     names = list(dict.fromkeys(part.name for part in changed))
     presets = ["release"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
-    of_layers = {folder for part in changed if part.is_layer for folder in part.whole}
-    sampled = filter(has_plain_soak_tests, of_layers - ON_GPUS)
-    folders = {"whole": sorted(whole), "sampled": sorted(sampled), "quick": sorted(quick)}
-    return {"parts": names, **folders, "presets": presets}
+    return {"parts": names, "whole": sorted(whole), "quick": sorted(quick), "presets": presets}
 
 
 def is_chosen(test: dict[str, Any], build: Path, chosen: dict[str, list[str]]) -> bool:
     """Returns whether a test in CTest's list runs. A suite of pytest then chooses further."""
     properties = {one["name"]: one["value"] for one in test["properties"]}
     labels, command = properties.get("LABELS", []), test.get("command", [])
-    is_soak = "soak" in labels and not {"choice", "on_change"} & set(labels)
-    if "pytest" not in command:
-        if is_soak:
-            return False
-        place = Path(properties["WORKING_DIRECTORY"]).resolve()
-        top = build / "tests" if build in place.parents else TESTS
-        folder = os.path.relpath(place, top)
-        is_quick = folder in chosen["quick"] and "everyday" in labels
-        return folder in chosen["whole"] or is_quick or test["name"] == "architecture.tree"
-    for file in (Path(word).resolve() for word in command if word.endswith(".py")):
-        folder = os.path.relpath(file.parent, TESTS)
-        is_quick = "everyday" in labels or "mark.quick" in file.read_text(encoding="utf-8")
-        if is_soak:
-            if folder in chosen["sampled"]:
-                return True
-        elif folder in chosen["whole"] or (folder in chosen["quick"] and is_quick):
-            return True
-    return False
+    if "long" in labels:
+        return False
+    folders = chosen["whole"] + (chosen["quick"] if "everyday" in labels else [])
+    if "pytest" in command:
+        files = (Path(word).resolve() for word in command if word.endswith(".py"))
+        return any(os.path.relpath(file.parent, TESTS) in folders for file in files)
+    place = Path(properties["WORKING_DIRECTORY"]).resolve()
+    top = build / "tests" if build in place.parents else TESTS
+    return os.path.relpath(place, top) in folders or test["name"] == "architecture.tree"
 
 
 def numbers(build: Path) -> str:
@@ -168,8 +147,7 @@ def main(action: str, argument: str) -> None:
         lines.append("== To test what you have committed, name an earlier commit")
     for kind, words in (
         ("whole", "All of CI's tests in"),
-        ("sampled", "One case of each short soak test in"),
-        ("quick", "The quick tests in"),
+        ("quick", "The everyday tests in"),
     ):
         if chosen[kind]:
             lines.append(f"== {words}: {', '.join(chosen[kind])}")

@@ -10,7 +10,7 @@ python_test(tree ${CMAKE_CURRENT_SOURCE_DIR}/architecture.py ${PROJECT_SOURCE_DI
 python_test(self_test ${CMAKE_CURRENT_SOURCE_DIR}/architecture_test.py ${PROJECT_SOURCE_DIR})
 python_test(links ${CMAKE_CURRENT_SOURCE_DIR}/links.py ${PROJECT_SOURCE_DIR})
 tersum_everyday(architecture.tree)
-set_property(TEST architecture.self_test APPEND PROPERTY LABELS soak on_change)  # It tests the test.
+tersum_long(architecture.self_test)  # It tests the test.
 if(TARGET tersum-info)
   python_test(readme ${CMAKE_CURRENT_SOURCE_DIR}/readme.py ${PROJECT_SOURCE_DIR} $<TARGET_FILE:tersum-info>)
 endif()

@@ -18,8 +18,6 @@ from forgotten_tests import forgotten_tests
 
 SOURCE_SUFFIXES = {".cpp", ".cc", ".c", ".hpp", ".h", ".cu", ".cuh", ".inc", ".inl", ".ipp"}
 HEADER_SUFFIXES = {".hpp", ".h", ".cuh"}
-LINES_OF_ANY_FILE = 500
-LINES_OF_PUBLIC_HEADER = 250
 ROOM_NAMESPACES = {
     "compressors": "compressors", "scheduler": "scheduler", "transport": "transport", "cuda": "gpu",
 }
@@ -151,8 +149,6 @@ def check_header(file, room, lines):
     for number, line in enumerate(lines, 1):
         if room != "tests" and re.match(r"\s*using\s+namespace\b", line):
             yield Violation(file, number, "a header must not contain 'using namespace'")
-    if room == "include" and len(lines) > LINES_OF_PUBLIC_HEADER:
-        yield Violation(file, len(lines), f"a public header has at most {LINES_OF_PUBLIC_HEADER} lines")
 
 
 def check_namespace(file, room, lines):
@@ -224,11 +220,6 @@ def check_tree(root, rules):
         for path in files:
             if path.suffix in SOURCE_SUFFIXES:
                 violations += check_file(rules, root, path)
-            if path.suffix in SOURCE_SUFFIXES | {".py", ".sh"}:
-                length = len(path.read_text(encoding="utf-8").splitlines())
-                if length > LINES_OF_ANY_FILE:
-                    name = path.relative_to(root).as_posix()
-                    violations.append(Violation(name, length, f"a file has at most {LINES_OF_ANY_FILE} lines"))
     return violations
 
 

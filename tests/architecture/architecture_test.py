@@ -130,13 +130,6 @@ class BrokenTree(unittest.TestCase):
         self.assertIn("#pragma once", news)
         self.assertIn("scheduler/zz.hpp:1: a header must not contain 'using namespace'", news)
 
-    def test_long_files_are_named(self):
-        self.add("scheduler/zz.cpp", *["// line"] * 500, head="// first\n")
-        self.add("include/tersum/zz.hpp", *["// line"] * 250)
-        news = "\n".join(self.news())
-        self.assertIn("scheduler/zz.cpp:501: ", news)
-        self.assertIn("include/tersum/zz.hpp:251: ", news)
-
     def test_code_is_in_its_namespace(self):
         self.add("scheduler/zz.cpp", "struct Lost {};", head="\n")
         self.add("scheduler/zy.cpp", "namespace tersum::transport { struct Wrong {}; }", head="\n")

@@ -31,7 +31,7 @@ def test_an_import_of_a_lower_layer_is_allowed(copy):
     assert plant(copy, "torch/_sync/part.py", "from .._weights import delta") == []
 
 
-@pytest.mark.soak(but=["from .reducer import Reducer"])
+@pytest.mark.long(but=["from .reducer import Reducer"])
 @pytest.mark.parametrize(
     "code",
     [
@@ -67,7 +67,7 @@ def test_a_removed_module_leaves_the_table(copy):
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_check_of_the_tree_fails_for_a_circle(copy):
     plant(copy, "torch/_elastic/job.py", "from .._compress import compress")
     command = [sys.executable, "-B", ROOT / "tests/architecture/architecture.py", copy]
@@ -86,7 +86,7 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
     assert unnamed[0] == "tests/torch/attempt"
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("code", "owner", "words"),
     [

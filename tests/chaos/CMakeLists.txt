@@ -8,7 +8,7 @@ target_link_libraries(chaos_steady PRIVATE tersum::tersum tersum_options)
 find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 add_test(NAME chaos.short
   COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/chaos.py $<TARGET_FILE_DIR:chaos_rank> --faults 60 --seed 17)
-set_tests_properties(chaos.short PROPERTIES LABELS "multiprocess;slow" TIMEOUT 300 PROCESSORS 2)
+set_tests_properties(chaos.short PROPERTIES LABELS "multiprocess;no_sanitizers" TIMEOUT 300 PROCESSORS 2)
 add_test(NAME chaos.strangers
   COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/strangers.py $<TARGET_FILE_DIR:chaos_steady> --connections 1000)
 set_tests_properties(chaos.strangers PROPERTIES LABELS "multiprocess" TIMEOUT 300 PROCESSORS 2)
@@ -17,6 +17,6 @@ if(NOT TERSUM_SANITIZE)  # its ranks are in Python
     --events 30 --seed 3 --heartbeat-ms 2500)
   add_test(NAME chaos.stragglers COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/elastic.py ${PROJECT_BINARY_DIR}
     --events 20 --seed 4 --heartbeat-ms 2500 --grace-ms 40)
-  set_tests_properties(chaos.elastic chaos.stragglers PROPERTIES LABELS "multiprocess;slow" TIMEOUT 400 PROCESSORS 2)
-  tersum_soak(chaos.elastic chaos.stragglers)
+  set_tests_properties(chaos.elastic chaos.stragglers PROPERTIES LABELS "multiprocess;no_sanitizers" TIMEOUT 400 PROCESSORS 2)
+  tersum_long(chaos.elastic chaos.stragglers)
 endif()

@@ -13,7 +13,7 @@ from rank_processes import run_ranks
 from tersum.check import _machine, _parts, _verdict, main
 from tersum.torch._trial.tersum import TersumSide
 
-pytestmark = pytest.mark.on_gpus_in_ci
+pytestmark = pytest.mark.ci(on="gpus")
 
 SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"
@@ -50,7 +50,7 @@ def test_all_parts_pass_and_the_report_has_no_secret(device):
     assert SECRET not in result.stdout and variables["TERSUM_JOB"] not in result.stdout
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_part_that_hangs_is_reported_with_its_place(device):
     if device != "cpu":
         pytest.skip("the same on all devices")
@@ -79,7 +79,7 @@ def bits_with_a_fault(rank):
     return str(error.value)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_wrong_element_is_a_finding_on_all_ranks(job, device):
     finding = "differs between " + ("the ranks" if device == "cpu" else "GPU and CPU")
     assert all(finding in message for message in job(bits_with_a_fault))
@@ -124,7 +124,7 @@ def link_between_hosts(rank):
     return "\n".join([*check.link(), *check.gain()])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_between_hosts_it_times_one_flow_and_the_whole_model(device):
     if device != "cpu":
         pytest.skip("the same on all devices")

@@ -209,6 +209,6 @@ def checked(rank):
     described(rank)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_it_counts_hosts_averages_losses_names_the_first_problem_and_masks_variables():
     run_ranks(checked, hosts="aab", backend=None)

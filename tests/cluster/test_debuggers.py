@@ -33,7 +33,7 @@ def node(cluster):
     return host
 
 
-@pytest.mark.soak(but=["tersum-run", "mpich"])
+@pytest.mark.long(but=["tersum-run", "mpich"])
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_a_rank_admits_only_the_descendants_of_its_launcher(node, launcher):
     output = all_is_well([node.start(*LAUNCHERS[launcher], *IN_A_SCRIPT, *RANK)], ranks=2)

@@ -23,7 +23,7 @@ def name_them_as_debian_does(nodes):
             node.know("127.0.1.1" if other is node else f"10.9.0.{number}", other.name)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_manuals_command_where_own_names_are_loopback_and_few_ports_are_open(cluster):
     nodes = cluster.lan(2)
     name_them_as_debian_does(nodes)
@@ -34,7 +34,7 @@ def test_the_manuals_command_where_own_names_are_loopback_and_few_ports_are_open
     assert "relays" not in all_is_well(agents)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_url_beside_docker0_and_a_second_process_group(cluster):
     nodes = cluster.lan(2)
     for node in nodes:
@@ -44,7 +44,7 @@ def test_a_url_beside_docker0_and_a_second_process_group(cluster):
     all_is_well(start_job(nodes, "train.py", options[0], "--groups=2"))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_torchrun_keeps_its_store_over_restarts_and_groups(cluster):
     (node,) = cluster.lan(1)
     node.know("127.0.1.1", "node1")
@@ -53,7 +53,7 @@ def test_torchrun_keeps_its_store_over_restarts_and_groups(cluster):
     assert "rank 1 crashes" in all_is_well([agent], ranks=2)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_master_that_calls_itself_localhost_over_ipv6_alone(cluster):
     nodes = cluster.lan(2, "fd00::{}/64")
     by_rank = {0: {"MASTER_ADDR": "localhost"}}
@@ -86,7 +86,7 @@ def test_two_containers_with_one_host_name(cluster):
     )
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_pods_whose_names_come_late_beside_services_called_tersum(cluster):
     nodes = cluster.lan(2)
     services = {
@@ -102,7 +102,7 @@ def test_pods_whose_names_come_late_beside_services_called_tersum(cluster):
     all_is_well(job)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_batch_script_of_slurm_with_srun_and_without(cluster):
     folder = cluster.folder
     nodes = cluster.lan(2)
@@ -117,7 +117,7 @@ def test_a_batch_script_of_slurm_with_srun_and_without(cluster):
     assert together.count("all is well") == 4
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("program", "argument", "stopped"),
     [("rank.py", "until_go", (0, 1)), ("train.py", "--until-go", (1,))],
@@ -139,7 +139,7 @@ def test_ranks_that_are_suspended_go_on(cluster, program, argument, stopped):
     all_is_well(job)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_firewall_with_a_range_of_ports(cluster):
     nodes = cluster.lan(2)
     for node in nodes:
@@ -160,7 +160,7 @@ def test_a_firewall_with_a_range_of_ports(cluster):
         assert "widen TERSUM_PORT_RANGE" in rank.end(passes=False)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_blocked_join_says_early_what_it_tries(cluster):
     nodes = cluster.lan(2)
     nodes[0].filter_input("tcp dport 29500 accept")

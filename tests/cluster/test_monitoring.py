@@ -18,7 +18,7 @@ def status(host, *arguments, passes=True, **variables):
     return host.start(program("tersum-status"), *arguments, **variables).end(passes)
 
 
-@pytest.mark.soak(but=["5-sleep"])
+@pytest.mark.long(but=["5-sleep"])
 @pytest.mark.parametrize(("stuck", "how"), [(5, "sleep"), (5, "stop"), (0, "stop")])
 def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     *nodes, desk = cluster.lan(3)
@@ -62,7 +62,7 @@ def await_verdict(host, slow_now, rank=None):
     return reports[-1]
 
 
-@pytest.mark.soak(but=["exchange"])
+@pytest.mark.long(but=["exchange"])
 @pytest.mark.parametrize("calls", ["exchange", "all_reduce", "named"])
 def test_status_follows_the_late_rank(cluster, calls):
     (node,) = cluster.lan(1)
@@ -173,7 +173,7 @@ def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
         assert metrics["tersum_residual_norm", name] == pytest.approx(error * 20_000**0.5, rel=0.3)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_metrics_count_a_call_that_times_out(cluster):
     own = {"TERSUM_METRICS": "metrics", "TERSUM_TIMEOUT_MS": 3000}
     job = start_job(cluster.lan(2), "rank.py", "steps:2:1", **own)
@@ -187,7 +187,7 @@ def test_metrics_in_a_place_that_cannot_be_written_are_refused(cluster):
     assert "TERSUM_METRICS: no file can be written in /proc/metrics" in rank.end(passes=False)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("way", [("--backend=gloo",), ("--diloco=0",)], ids=["compress", "sync"])
 def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
     (node,) = cluster.lan(1)

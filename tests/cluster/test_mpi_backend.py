@@ -57,7 +57,7 @@ def test_the_program_of_the_guide_is_compressed(mpirun):
     assert 0.01 < float(re.search(r"with an error of (\d\.\d+)", output)[1]) < 0.3
 
 
-@pytest.mark.soak(but=["preset:lean-lossy0"])
+@pytest.mark.long(but=["preset:lean-lossy0"])
 @pytest.mark.parametrize(("spec", "lossy"), [("preset:lean", LARGE_SUMS), ("none", [])])
 def test_only_large_sums_of_floats_are_lossy(mpirun, spec, lossy):
     output = mpirun(("sum.py", str(PROGRAMS / "mpi_sums.py")), ("preset:lean", spec))

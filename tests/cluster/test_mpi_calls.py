@@ -44,7 +44,7 @@ def job(tmp_path_factory):
     return run
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("mpi", OPTIONS)
 def test_a_program_keeps_its_level_of_threads(job, mpi):
     words, causes = job(mpi, "single blocking: pending: pending:")
@@ -52,7 +52,7 @@ def test_a_program_keeps_its_level_of_threads(job, mpi):
     assert causes == ["MPI_Iallreduce without MPI_THREAD_MULTIPLE"]
 
 
-@pytest.mark.soak(but=["mpich"])
+@pytest.mark.long(but=["mpich"])
 @pytest.mark.parametrize("mpi", OPTIONS)
 def test_gpu_memory_is_left_to_mpi_with_one_line(job, mpi):
     on_gpus = "blocking:gpu_input blocking:gpu_output_of_rank_1 pending:gpu_input"

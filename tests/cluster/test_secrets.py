@@ -20,7 +20,7 @@ def watched_sites(cluster, count):
     return [hub, *sites], packets
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_who_has_the_store_but_not_the_secret_is_refused_by_name(cluster):
     nodes = cluster.lan(2)
     by_rank = {1: {"TERSUM_SECRET": "a guess"}}
@@ -29,7 +29,7 @@ def test_who_has_the_store_but_not_the_secret_is_refused_by_name(cluster):
     assert "rank 1 was refused: wrong secret" in job[0].end(passes=False)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     nodes = cluster.lan(2)
     code = (
@@ -46,7 +46,7 @@ def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     assert "joined" in root.end()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrong", "setting", "words"),
     [

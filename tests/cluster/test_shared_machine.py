@@ -17,7 +17,7 @@ def _with_a_parent(monkeypatch):
     monkeypatch.setattr(namespaces, "PYTHON", ("sh", "-c", '"$@"; exit', "sh", *namespaces.PYTHON))
 
 
-@pytest.mark.soak(but=["launcher0-64-64-8-12"])
+@pytest.mark.long(but=["launcher0-64-64-8-12"])
 @pytest.mark.parametrize(
     ("launcher", "own", "launchers", "threads", "flows"),
     [

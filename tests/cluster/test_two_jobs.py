@@ -39,7 +39,7 @@ def expect_both_to_run(cluster, host, processes, name):
         assert f"rank {rank} of job B has 200\n" in output()
 
 
-@pytest.mark.soak(but=["openmpi"])
+@pytest.mark.long(but=["openmpi"])
 @pytest.mark.parametrize(
     ("launcher", "name", "has_key"),
     [(OPEN_MPI, "Open MPI's job ", True), (MPICH, "the job of mpiexec at ", False)],
@@ -57,7 +57,7 @@ def test_two_jobs_of_mpirun(cluster, launcher, name, has_key):
     assert any(cluster.folder.rglob(".tersum-secret")) != has_key
 
 
-@pytest.mark.soak(but=["jobs"])
+@pytest.mark.long(but=["jobs"])
 @pytest.mark.parametrize("kind", ["jobs", "steps", "scripts"])
 def test_two_jobs_of_slurm(cluster, kind):
     nodes = cluster.lan(2)
@@ -72,7 +72,7 @@ def test_two_jobs_of_slurm(cluster, kind):
     expect_both_to_run(cluster, nodes[0], jobs, "Slurm's step ")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ranks_of_several_steps_or_parts_of_slurm_are_one_job(cluster):
     nodes = cluster.lan(2)
     variables = {**start_slurm(cluster.folder, nodes), **ROOT}
@@ -88,7 +88,7 @@ def test_ranks_of_several_steps_or_parts_of_slurm_are_one_job(cluster):
     all_is_well([nodes[0].start("salloc", "--nodes=2", *parts, **variables)], ranks=2)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_two_jobs_of_torchrun(cluster):
     nodes = cluster.lan(2)
     launch = (*TORCHRUN, "--nnodes=2", "--master_addr=10.9.0.1", "--no_python")

@@ -57,7 +57,7 @@ def test_no_page_with_commands_is_left_out():
 
 
 @pytest.mark.parametrize(
-    "page", [pytest.param(p, marks=[pytest.mark.soak] * (p in SLOW)) for p in PRINTED]
+    "page", [pytest.param(p, marks=[pytest.mark.long] * (p in SLOW)) for p in PRINTED]
 )
 def test_the_commands_run(tmp_path, page):
     for block in blocks(PAGES[page], "python"):

@@ -1,11 +1,9 @@
-"""As test_old_trainings.py, for what needs frameworks. scripts/test_frameworks.sh runs it."""
+"""As test_old_trainings.py, for what needs frameworks."""
 
 import importlib.util
 
 import pytest
 from training_jobs import JOBS, cases, cases_left_alone, check
-
-pytestmark = pytest.mark.soak_in_ci
 
 
 def need(*packages):

@@ -3,8 +3,6 @@
 import pytest
 from training_jobs import JOBS, cases, cases_left_alone, check
 
-pytestmark = pytest.mark.soak_in_ci
-
 
 @pytest.mark.parametrize(("job", "program"), cases(with_frameworks=False))
 def test_it_goes_on_to_the_recorded_weights(job, program):

@@ -7,4 +7,4 @@ target_link_libraries(tersum_compressors_support PUBLIC tersum_compressors PRIVA
 target_include_directories(tersum_compressors_support PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 
 file(GLOB suites CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/compressors_*_test.cpp)
-tersum_test(compressors_conformance_test SOURCES ${suites} LIBS tersum_compressors_support MANY EVERYDAY WITH_REST)
+tersum_test(compressors_conformance_test SOURCES ${suites} LIBS tersum_compressors_support MANY EVERYDAY WITH_LONG)

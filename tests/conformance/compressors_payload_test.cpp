@@ -59,7 +59,7 @@ TEST_P(CompressorPayload, SpecIsCanonicalAndReadsBack) {
   EXPECT_EQ(encode(*again, x), encode(*compressor_, x));
 }
 
-MARK(kRest);
+MARK(kLong);
 TEST_P(CompressorPayload, SizesKeepTheirPromise) {
   auto all = counts();
   all.push_back(1'000'003);

@@ -7,4 +7,5 @@ file(GLOB_RECURSE sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.c
 if(TERSUM_SIMGPU)
   simgpu_rewrite(sources)
 endif()
-tersum_test(cuda_test SOURCES ${sources} LIBS tersum_cuda tersum_compressors_support LABELS gpu each_count MANY)
+# CI runs the tests without the mark kLong on the simulated GPU: see tests/simgpu/CMakeLists.txt.
+tersum_test(cuda_test SOURCES ${sources} LIBS tersum_cuda tersum_compressors_support LABELS gpu long MANY)

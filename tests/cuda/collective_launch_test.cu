@@ -8,7 +8,7 @@
 #include "cuda/core/launch.cuh"
 #include "harness/marks.hpp"
 
-MARK_FILE(kSoak);
+MARK_FILE(kLong);
 
 namespace tersum::gpu {
 namespace {

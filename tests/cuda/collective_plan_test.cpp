@@ -6,7 +6,7 @@
 
 #include <cstdint>
 
-MARK_FILE(kSoak);
+MARK_FILE(kLong);
 
 namespace tersum::gpu {
 namespace {

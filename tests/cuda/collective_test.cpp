@@ -70,27 +70,27 @@ Words get_words(CollectiveRank& rank, Words words, std::size_t bytes) {
 
 class CollectiveOfRanks : public CollectiveTest, public testing::WithParamInterface<int> {};
 
-MARK_BUT(kSoak, "2");
+MARK_BUT(kLong, "2");
 TEST_P(CollectiveOfRanks, GivesTheHostsBitsInPackets) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     check_everything(rank, Algorithm::Packets, Algorithm::Packets);
   });
 }
 
-MARK_BUT(kSoak, "4");
+MARK_BUT(kLong, "4");
 TEST_P(CollectiveOfRanks, GivesTheHostsBitsThroughQueues) {
   in_ranks(GetParam(),
            [](CollectiveRank& rank) { check_everything(rank, Algorithm::Push, Algorithm::Push); });
 }
 
-MARK_BUT(kSoak, "3");
+MARK_BUT(kLong, "3");
 TEST_P(CollectiveOfRanks, GivesTheHostsBitsInLines) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     check_everything(rank, Algorithm::Lines, Algorithm::Lines);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CollectiveOfRanks, GivesTheHostsBitsInTwoSteps) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     check_everything(rank, Algorithm::Auto, Algorithm::LinesTwoShot);
@@ -99,7 +99,7 @@ TEST_P(CollectiveOfRanks, GivesTheHostsBitsInTwoSteps) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CollectiveOfRanks, MovesTensorsMuchLargerThanItsQueues) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     for (int kind = 0; kind < kCollectiveCount; ++kind) {
@@ -113,7 +113,7 @@ TEST_P(CollectiveOfRanks, MovesTensorsMuchLargerThanItsQueues) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CollectiveOfRanks, MovesInLinesWhatTakesManyRounds) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     for (int kind = 0; kind < kCollectiveCount; ++kind) {
@@ -128,7 +128,6 @@ TEST_P(CollectiveOfRanks, MovesInLinesWhatTakesManyRounds) {
   });
 }
 
-MARK_ONLY(kTuring, "2");
 TEST_P(CollectiveOfRanks, KeepsStepWhenSizesAndFormsAlternate) {
   in_ranks(GetParam(), [](CollectiveRank& rank) {
     const Algorithm forms[] = {Algorithm::Packets,        Algorithm::Push,
@@ -198,7 +197,7 @@ TEST_P(CollectiveOfRanks, ReplaysAGraphAThousandTimes) {
 INSTANTIATE_TEST_SUITE_P(Ranks, CollectiveOfRanks, testing::Values(1, 2, 3, 4),
                          testing::PrintToStringParamName());
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, CopyEnginesGiveTheHostsBits) {
   in_ranks(2, [](CollectiveRank& rank) {
     std::uint64_t seed = 0;
@@ -224,7 +223,7 @@ TEST_F(CollectiveTest, CopyEnginesGiveTheHostsBits) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, CopyEnginesCarryManyPieces) {
   in_ranks(2, [](CollectiveRank& rank) {
     CollectiveCase test;
@@ -244,7 +243,7 @@ TEST_F(CollectiveTest, CopyEnginesCarryManyPieces) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, CopyEnginesCarryTheWordThatStandsForNothing) {
   in_ranks(2, [](CollectiveRank& rank) {
     Words words(1'000'000);
@@ -260,7 +259,7 @@ TEST_F(CollectiveTest, CopyEnginesCarryTheWordThatStandsForNothing) {
 
 /// Tensors of words of which most, or all, stand for nothing, and of an odd number of bytes: what
 /// tells that they have arrived is behind the copies, in eager calls and in graphs.
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, CopyEnginesTellOfPiecesInGraphsAndBesideThem) {
   in_ranks(2, [](CollectiveRank& rank) {
     const StreamView s = rank.stream();
@@ -288,7 +287,7 @@ TEST_F(CollectiveTest, CopyEnginesTellOfPiecesInGraphsAndBesideThem) {
 }
 
 /// What comes after an operation in its stream may write into its input at once.
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, CopyEnginesHaveReadTheInputWhenAnOperationEnds) {
   in_ranks(2, [](CollectiveRank& rank) {
     constexpr int kRounds = 8;
@@ -342,7 +341,7 @@ TEST_F(CollectiveTest, CopyEnginesReplayInAGraph) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, TwoCommunicatorsRunAtOnce) {
   run_threads(2, [&](const RankRole& role) {
     CollectiveRank first(role, devices_, shared_gpu_settings());
@@ -415,7 +414,7 @@ TEST_F(CollectiveTest, ASilentRankEndsTheOthersWithTimeout) {
 
 /// A rank that has failed overwrites with its next copies what a late one has not taken yet. So the
 /// late one must not take it for good.
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, ALateRankLearnsThatTheOtherOneHasFailed) {
   PeerSettings settings = shared_gpu_settings();
   settings.timeout = milliseconds(200);
@@ -462,7 +461,7 @@ TEST_F(CollectiveTest, AbortEndsWhatRuns) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CollectiveTest, RefusesAlgorithmsThatCannotHoldTheTensor) {
   in_ranks(1, [](CollectiveRank& rank) {
     PeerCommunicator& c = rank.communicator();

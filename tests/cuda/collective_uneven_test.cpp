@@ -144,7 +144,7 @@ TEST_P(UnevenOfRanks, GatherRunsOfAnyLength) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(UnevenOfRanks, ExchangeRunsOfAnyLength) {
   in_ranks([](CollectiveRank&, UnevenRank& rank, const RankRole&) {
     for (const std::size_t scale : kScales) {
@@ -163,7 +163,7 @@ TEST_P(UnevenOfRanks, ExchangeRunsOfAnyLength) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(UnevenOfRanks, ExchangesOfACopyEngineAreOnesOfAPair) {
   if (GetParam() != 2) GTEST_SKIP() << "copy engines serve two ranks";
   in_ranks([](CollectiveRank&, UnevenRank& rank, const RankRole&) {
@@ -177,7 +177,7 @@ TEST_P(UnevenOfRanks, ExchangesOfACopyEngineAreOnesOfAPair) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(UnevenOfRanks, ACommunicatorIsRenewedAfterAFailure) {
   in_ranks([](CollectiveRank& rank, UnevenRank& uneven, const RankRole& role) {
     const Counts counts(uneven.size(), 100'000);

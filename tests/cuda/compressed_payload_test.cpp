@@ -14,7 +14,7 @@
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
 
-MARK_FILE(kSoak);
+MARK_FILE(kLong);
 
 namespace tersum::gpu::test {
 namespace {

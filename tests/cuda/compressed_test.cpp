@@ -62,8 +62,7 @@ class CompressedTest : public testing::Test {
 
 class CompressedOfRanks : public CompressedTest, public testing::WithParamInterface<int> {};
 
-MARK_BUT(kSoak, "2");
-MARK_ONLY(kTuring, "2");
+MARK_BUT(kLong, "2");
 TEST_P(CompressedOfRanks, GivesTheHostsBitsForEveryMethod) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"fp16",
@@ -103,7 +102,7 @@ TEST_P(CompressedOfRanks, GivesTheHostsBitsForEveryMethod) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CompressedOfRanks, TakesLargeTensorsThroughSmallQueues) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec :
@@ -115,7 +114,7 @@ TEST_P(CompressedOfRanks, TakesLargeTensorsThroughSmallQueues) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CompressedOfRanks, TakesTensorsAtAnyAddressAndInPlace) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"bf16", "qint:bits=4+ef", "sign"}) {
@@ -129,8 +128,7 @@ TEST_P(CompressedOfRanks, TakesTensorsAtAnyAddressAndInPlace) {
   });
 }
 
-MARK_BUT(kSoak, "2");
-MARK_ONLY(kTuring, "2");
+MARK_BUT(kLong, "2");
 TEST_P(CompressedOfRanks, PassesOnWhatIsNotFinite) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"fp16+ef", "bf16", "qint:bits=8+ef", "qint:bits=4,block=32",
@@ -145,7 +143,7 @@ TEST_P(CompressedOfRanks, PassesOnWhatIsNotFinite) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CompressedOfRanks, ComposesWhatOneKernelCannotDo) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec :
@@ -162,7 +160,7 @@ TEST_P(CompressedOfRanks, ComposesWhatOneKernelCannotDo) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(CompressedOfRanks, MergesWhatIsSparse) {
   in_ranks(GetParam(), [](CompressedRank& rank) {
     for (const char* spec : {"topk:ratio=0.01", "topk:ratio=0.05+ef", "topk:k=7+ef+momentum=0.9",
@@ -185,7 +183,7 @@ TEST_P(CompressedOfRanks, MergesWhatIsSparse) {
 INSTANTIATE_TEST_SUITE_P(Ranks, CompressedOfRanks, testing::Values(1, 2, 3, 4),
                          testing::PrintToStringParamName());
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(CompressedTest, TwoCommunicatorsRunAtOnce) {
   run_threads(2, [&](const RankRole& role) {
     CompressedRank first(role, devices_, test_settings(), {40});
@@ -257,7 +255,7 @@ TEST_F(CompressedTest, AbortEndsWhatRuns) {
 
 // Without a GPU, too.
 
-MARK(kSoak);
+MARK(kLong);
 TEST(CompressedPlan, SharesOutWholeBlocksEvenly) {
   for (const std::size_t count : {0u, 1u, 511u, 512u, 513u, 5'000u, 1u << 20}) {
     for (int ranks = 1; ranks <= kMaxPeers; ++ranks) {
@@ -274,7 +272,7 @@ TEST(CompressedPlan, SharesOutWholeBlocksEvenly) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(CompressedPlan, FindsTheFormOfEveryMethod) {
   using Form = CompressedMethod::Form;
   const auto form = [](const char* spec) { return CompressedMethod(make_compressor(spec)).form(); };
@@ -289,7 +287,7 @@ TEST(CompressedPlan, FindsTheFormOfEveryMethod) {
   EXPECT_THROW(form("none"), Error);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(CompressedPlan, FeedsBackSumsThatAreEncodedAgain) {
   const auto feeds_back = [](const char* spec) {
     return CompressedMethod(make_compressor(spec)).feeds_back_sums();
@@ -304,7 +302,7 @@ TEST(CompressedPlan, FeedsBackSumsThatAreEncodedAgain) {
   EXPECT_FALSE(feeds_back("topk:ratio=0.1+ef"));
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(CompressedPlan, DividesAveragesExactly) {
   const CompressedMethod method(make_compressor("qint:bits=4"));
   CompressedSlice slice;

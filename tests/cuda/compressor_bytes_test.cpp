@@ -88,8 +88,7 @@ class DeviceCompressorBytes : public testing::TestWithParam<std::string> {
   }
 };
 
-MARK_BUT(kSoak, "topk_ef", "qint_ef", "lean", "sign_ef");
-MARK_ONLY(kTuring, "qint_ef");
+MARK_BUT(kLong, "topk_ef", "qint_ef", "lean", "sign_ef");
 TEST_P(DeviceCompressorBytes, EncodesTheBytesOfTheCpuStepAfterStep) {
   Bench bench(GetParam(), kLarge);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -110,7 +109,7 @@ TEST_P(DeviceCompressorBytes, EncodesTheSameFromMemoryOfAnyAlignment) {
   }
 }
 
-MARK_BUT(kSoak, "*_ef_momentum_0_9", "lean");
+MARK_BUT(kLong, "*_ef_momentum_0_9", "lean");
 TEST_P(DeviceCompressorBytes, DecodesWhatTheCpuEncoded) {
   Bench bench(GetParam(), kLarge, 1);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -136,7 +135,7 @@ TEST_P(DeviceCompressorBytes, DecodesWhatTheCpuEncoded) {
   }
 }
 
-MARK_BUT(kSoak, "lean");
+MARK_BUT(kLong, "lean");
 TEST_P(DeviceCompressorBytes, EncodesSlicesOfAGradientAsTheCpuDoes) {
   Bench bench(GetParam(), 10'000);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -165,7 +164,7 @@ TEST_P(DeviceCompressorBytes, EncodesSlicesOfAGradientAsTheCpuDoes) {
   }
 }
 
-MARK_BUT(kSoak, "lean");
+MARK_BUT(kLong, "lean");
 TEST_P(DeviceCompressorBytes, DrawsByThePlaceInTheGradient) {
   Bench bench(GetParam(), 3000);
   if (!bench.has_coder()) GTEST_SKIP() << "has no coder";
@@ -181,7 +180,7 @@ TEST_P(DeviceCompressorBytes, DrawsByThePlaceInTheGradient) {
   }
 }
 
-MARK_BUT(kSoak, "lean");
+MARK_BUT(kLong, "lean");
 TEST_P(DeviceCompressorBytes, RefusesExactlyThePayloadsThatTheCpuRefuses) {
   constexpr std::size_t kCount = 1500;
   Bench bench(GetParam(), kCount);

@@ -36,7 +36,7 @@ class DeviceTopK : public testing::Test {
   }
 };
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, StaysExactWhileTheGuessHolds) {
   std::vector<Floats> inputs;
   for (unsigned step = 0; step < 8; ++step) inputs.push_back(scaled(1.0f, step));
@@ -45,7 +45,7 @@ TEST_F(DeviceTopK, StaysExactWhileTheGuessHolds) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, StaysExactWhenMagnitudesJump) {
   for (const char* spec : {"topk", "topk+ef", "topk+ef+momentum=0.5"}) {
     compare(spec, {scaled(1.0f, 1), scaled(1000.0f, 2), scaled(1e-3f, 3), scaled(1e-3f, 4),
@@ -62,7 +62,7 @@ void for_each_sampled(const Act& act) {
   for (std::uint32_t s = 0; s < kSample; ++s) act(s * kRoom + s * 2654435761u % kRoom);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, StaysExactWhereASampleReplacesTheGuess) {
   std::vector<Floats> inputs;
   for (const float factor : {1.0f, 1.0f, 50.0f, 0.02f, 0.02f})
@@ -72,7 +72,7 @@ TEST_F(DeviceTopK, StaysExactWhereASampleReplacesTheGuess) {
     compare(spec, inputs);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, StaysExactWhenTheSampleMisleads) {
   Floats too_large = tersum::test::gaussian(kSampledCount, 1);
   Floats too_small = too_large;
@@ -89,7 +89,7 @@ TEST_F(DeviceTopK, StaysExactWhenTheSampleMisleads) {
     compare(spec, {too_large, too_small, rare, too_large, plain, plain, as_before, plain});
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, KeepsTheLowestIndicesOfManyEqualMagnitudes) {
   for (const char* spec : {"topk", "topk+ef", "topk:ratio=0.2+ef"}) {
     for (const char* kind : {"constant", "zeros", "ties", "nan"}) {
@@ -99,7 +99,7 @@ TEST_F(DeviceTopK, KeepsTheLowestIndicesOfManyEqualMagnitudes) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, FindsLargeElementsThatLieTogether) {
   std::vector<Floats> inputs;
   for (unsigned step = 0; step < 3; ++step) {
@@ -111,14 +111,13 @@ TEST_F(DeviceTopK, FindsLargeElementsThatLieTogether) {
   compare("topk:ratio=0.0001+ef", inputs);
 }
 
-MARK(kTuring);
 TEST_F(DeviceTopK, NeedsNoState) {
   Bench bench("topk", kElements);
   const Floats input = scaled(1.0f, 9);
   EXPECT_TRUE(bench.compress(input) == tersum::test::encode(bench.cpu(), input));
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceTopK, SavesAndLoadsTheStateOfTheCpu) {
   Bench bench("topk+ef+momentum=0.9", kElements);
   const auto state = bench.cpu().make_state(kElements);

@@ -48,7 +48,7 @@ Code code_of(cudaError_t error) {
   return Code::Ok;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(GpuError, NamesTheCallAndTheCodeOfCuda) {
   EXPECT_EQ(code_of(cudaSuccess), Code::Ok);
   EXPECT_EQ(code_of(cudaErrorMemoryAllocation), Code::OutOfMemory);
@@ -62,7 +62,7 @@ TEST(GpuError, NamesTheCallAndTheCodeOfCuda) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(BufferPoolClasses, AreAtMostAQuarterTooLarge) {
   EXPECT_EQ(BufferPool::class_bytes(0), 256u);
   EXPECT_EQ(BufferPool::class_bytes(256), 256u);

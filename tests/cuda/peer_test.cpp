@@ -91,7 +91,7 @@ TEST_F(PeerTest, MapsMemoryOfAnotherProcessAtAnyOffset) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(PeerTest, SaysWhichMemoryCannotBeMapped) {
   const auto results = in_processes([&](const RankRole& role) {
     const DeviceGuard guard(role.rank);
@@ -109,7 +109,7 @@ TEST_F(PeerTest, SaysWhichMemoryCannotBeMapped) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(PeerTest, CollectivesBetweenProcessesGiveTheHostsBits) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -131,7 +131,7 @@ TEST_F(PeerTest, CollectivesBetweenProcessesGiveTheHostsBits) {
   EXPECT_TRUE(results.all_succeeded()) << results.to_string();
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(PeerTest, TensorsOfAMemoryPoolAreUsedInPlace) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -178,7 +178,7 @@ struct Footprint {
   }
 };
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(PeerTest, AHundredThousandCollectivesLeaveMemoryAndFilesAsTheyWere) {
   const auto results = in_processes([&](const RankRole& role) {
     CollectiveRank rank(role, devices_, test_settings());
@@ -265,7 +265,7 @@ class PeerLoss : public PeerTest,
 };
 
 // Nobody tells the survivor: its kernels notice.
-MARK_BUT(kSoak, "*eager_killed");
+MARK_BUT(kLong, "*eager_killed");
 TEST_P(PeerLoss, EndsTheSurvivorWithTimeoutAndLeavesItsContextUsable) {
   const auto [form, in_graph, signal] = GetParam();
   expect_only_the_victim_lost(in_processes(

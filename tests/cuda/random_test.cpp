@@ -165,7 +165,7 @@ TEST_F(Random, CollectivesDoAsTheHost) {
   }
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(Random, CompressedAllReducesDoAsTheHost) {
   const int gpus = static_cast<int>(devices().size());
   CompressedSettings compressed;

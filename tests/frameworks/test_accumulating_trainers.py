@@ -12,7 +12,7 @@ PROGRAM = Path(__file__).parent / "programs/accumulating.py"
 WAYS = ["fsdp2", "fsdp2 --sync-each-batch", "fsdp1", "zero2", "zero3", "lightning"]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_a_trainer_crosses_the_link_once_in_a_step(tmp_path, way):
     run = functools.partial(launch, PROGRAM, tmp_path, *way.split(), on_hosts=True)

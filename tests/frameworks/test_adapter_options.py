@@ -11,7 +11,7 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from torch import nn
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 SPARSE, WIDTH = "topk:ratio=0.1+ef", 64
 

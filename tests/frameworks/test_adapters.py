@@ -28,7 +28,7 @@ def adapter(**keywords):
     return "--adapter", json.dumps(keywords)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("name", [*FRAMEWORKS, "trainer --lora"])
 def test_an_unchanged_program(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), on_hosts=True)
@@ -49,8 +49,7 @@ def test_an_unchanged_program(tmp_path, name):
     assert "resumes without" not in resumed.output
 
 
-@pytest.mark.soak(but=["trainer"])
-@pytest.mark.quick
+@pytest.mark.long(but=["trainer"])
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_adapter_does_what_the_launcher_does(tmp_path, name):
     run = runner(tmp_path, name)
@@ -59,7 +58,7 @@ def test_the_adapter_does_what_the_launcher_does(tmp_path, name):
     assert run(*adapter(compressor=SMALL), "--resume", plain=True).hashes == whole.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), *adapter(sync=DILOCO), plain=True)
@@ -68,7 +67,7 @@ def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
     assert run("--resume").hashes == whole.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("name", FRAMEWORKS[:3])
 def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
@@ -78,7 +77,7 @@ def test_a_variable_chooses_sync(tmp_path, name):
     assert run("--resume").hashes == whole.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_rules_of_each_adapter_go_before_its_compressor(tmp_path):
     for name in FRAMEWORKS:
         run = functools.partial(runner(tmp_path, name), plain=True)
@@ -86,38 +85,38 @@ def test_the_rules_of_each_adapter_go_before_its_compressor(tmp_path):
         assert exempt.hashes == run(*adapter(compressor="none")).hashes, name
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_programs_own_adapter_wins_over_the_launcher(tmp_path):
     run = runner(tmp_path, "trainer")
     assert run(*adapter(compressor="none"), compressor=SMALL).hashes == run(plain=True).hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_accelerate_may_save_on_one_rank(tmp_path):
     run = functools.partial(runner(tmp_path, "accelerate --main-saves"), compressor=SMALL)
     assert run("--save").hashes == run("--resume").hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_callback_resumes_deepspeed_with_its_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "trainer --shard zero2"), *adapter(compressor=SMALL))
     assert run("--save", plain=True).hashes == run("--resume", plain=True).hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_accelerate_resumes_fsdp2_with_its_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "accelerate --shard fsdp2"), compressor=SMALL)
     assert run("--save").hashes == run("--resume").hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_engines_that_never_train_are_left_alone(tmp_path):
     run = functools.partial(runner(tmp_path, "deepspeed --teachers"), "--steps", 1)
     assert run(compressor=SMALL).output.count("takes over") == 1
     assert run(torch_weights="delta").output.count("takes over") == 2  # one gathers its weights
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_trainer_overlaps_when_it_does_not_clip(tmp_path):
     run = runner(tmp_path, "trainer --unclipped")
     overlapped = run(*adapter(compressor=SMALL, overlap=True), plain=True)
@@ -147,7 +146,7 @@ def test_an_overlapping_trainer_computes_the_norm_in_the_steps_that_log_it():
     assert norms == [1, None, 3, None, None, 6, None]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_trainer_resumes_on_other_ranks_and_without_residuals(tmp_path):
     run = functools.partial(runner(tmp_path, "trainer"), compressor=SMALL)
     run("--save")
@@ -156,7 +155,7 @@ def test_trainer_resumes_on_other_ranks_and_without_residuals(tmp_path):
     assert run("--resume").output.count("rank 1 finds no tersum_state_1.pt") == 1
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_processes_that_lightning_starts_get_the_launcher(tmp_path):
     expected = runner(tmp_path, "lightning")(compressor=SMALL).hashes
     variables = {

@@ -42,7 +42,7 @@ def fine_tunes(rank, *words):
     example().main()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_saved_model_has_learnt_the_text_and_is_still_tied(tmp_path):
     names = "a model", "my text.txt", "the result", "figures.json"
     model, text, output, figures = (tmp_path / name for name in names)

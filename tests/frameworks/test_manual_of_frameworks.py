@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from launching import launch
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/frameworks.md").read_text()
 BEFORE = """

@@ -10,7 +10,7 @@ from rank_processes import run_ranks
 from torch import nn
 
 pytestmark = [
-    pytest.mark.soak,
+    pytest.mark.long,
     pytest.mark.skipif(
         not all(map(importlib.util.find_spec, ["accelerate", "lightning"])), reason="no frameworks"
     ),

@@ -21,7 +21,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from transformers import Trainer, TrainingArguments
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 LEAN, WIDTH = "preset:lean", 128
 MODEL_BYTES = 2 * 4 * (WIDTH * WIDTH + WIDTH)

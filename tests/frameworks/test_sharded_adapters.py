@@ -17,7 +17,7 @@ def runner(tmp_path, framework, *words):
     return functools.partial(launch, program, tmp_path, "--steps", 6, *words, on_hosts=True)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("trained", ["whole", "lora"])
 @pytest.mark.parametrize("shard", SHARDED)
 @pytest.mark.parametrize("framework", ["trainer", "accelerate"])
@@ -33,7 +33,7 @@ def test_an_unchanged_program_keeps_its_bits_and_resumes(tmp_path, framework, sh
         assert run("--resume").hashes == plain.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("framework", ["trainer", "accelerate"])
 def test_an_adapter_resumes_zero3_with_its_residuals(tmp_path, framework):
     adapter = json.dumps({"compressor": "preset:small", "weights": "delta"})
@@ -42,7 +42,7 @@ def test_an_adapter_resumes_zero3_with_its_residuals(tmp_path, framework):
     assert list(tmp_path.rglob("tersum_residuals_rank_1.pt"))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_variable_leaves_ddp_alone(tmp_path):
     run = functools.partial(runner(tmp_path, "accelerate"), compressor="preset:lean")
     assert run(torch_weights="delta").hashes == run().hashes

@@ -127,7 +127,7 @@ def contract(rank, port):
     dist.barrier(dist.new_group([0, 1]))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.skipif(RECONFIGURES, reason="this torchft has no configure()")
 def test_it_recovers_from_timeout_and_abort_beside_a_default_group():
     store = tcp_store()
@@ -152,6 +152,6 @@ def with_other_names(_):
     importlib.import_module("tersum.torchft").ProcessGroupTersum(compressor="preset:lean")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_torchft_without_the_callers_that_tersum_knows_is_refused():
     run_ranks(with_other_names, ranks=1, backend=None)

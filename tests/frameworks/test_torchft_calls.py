@@ -11,7 +11,7 @@ from rank_processes import run_ranks
 torchft = pytest.importorskip("torchft")
 
 pytestmark = [
-    pytest.mark.soak,
+    pytest.mark.long,
     pytest.mark.skipif(
         hasattr(torchft.process_group, "ReconfigureOptions"), reason="it has no configure()"
     ),

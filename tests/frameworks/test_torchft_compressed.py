@@ -24,7 +24,7 @@ from torchft.checkpointing.pg_transport import PGTransport  # noqa: E402
 from torchft.coordination import LighthouseServer  # noqa: E402
 from torchft.local_sgd import DiLoCo, LocalSGD  # noqa: E402
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 LONG = datetime.timedelta(seconds=60)
 STEPS, KILL = 120, 50
@@ -123,7 +123,7 @@ def example_loop(me, folder, compressor):
     return weights_of(model), loss_of(model, 0, 4096).item(), sent
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 def test_the_example_loop_outlives_a_kill_with_a_sixth_of_the_bytes_and_the_dense_loss(tmp_path):
     losses, sent = [], []
     for compressor in None, "preset:lean":

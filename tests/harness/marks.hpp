@@ -1,12 +1,12 @@
-// Marks that say when a test of GoogleTest runs. A test without a mark runs in CI.
+// Marks that move a GoogleTest test to the long tier. Other tests have the tier of their program.
 //
-//   MARK(kSoak);                      the next test of this file
-//   MARK_ONLY(kTuring, "2");          the next test, with these parameters
-//   MARK_BUT(kSoak, "2", "qint*");    the next test, with all other parameters
-//   MARK_FILE(kSoak);                 all tests of this file
-//   MARK_SUITE(kSoak, "Device/*");    the typed tests that this file instantiates
+//   MARK(kLong);                      the next test of this file
+//   MARK_ONLY(kLong, "2");            the next test, with these parameters
+//   MARK_BUT(kLong, "2", "qint*");    the next test, with all other parameters
+//   MARK_FILE(kLong);                 all tests of this file
+//   MARK_SUITE(kLong, "Device/*");    the typed tests that this file instantiates
 //
-// A test program takes --marked=NAME or --unmarked=NAME. It fails if a mark names a parameter that
+// A test program takes --marked=long or --unmarked=long. It fails if a mark names a parameter that
 // its test lacks.
 #pragma once
 
@@ -14,12 +14,8 @@
 
 namespace tersum::marks {
 
-/// The test runs on simulated GPUs only before a release, by scripts/test_simgpu.sh.
-inline constexpr const char* kSoak = "soak";
-/// CI runs the test once more, on two simulated GPUs of compute capability 7.5 without NVLink.
-inline constexpr const char* kTuring = "turing";
-/// The test is no everyday test, although the others of its program are.
-inline constexpr const char* kRest = "rest";
+/// Only `.ci/run --long` runs the test.
+inline constexpr const char* kLong = "long";
 
 /// Says which tests a mark is for.
 enum class Reach { Test, OnlyParameters, OtherParameters, File, Suite };

@@ -95,7 +95,7 @@ def test_the_distribution_refuses_to_run_beside_a_real_horovod(tmp_path, file):
     assert start(*by_choice, path=path).returncode == 0
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_example_for_pytorch_learns_with_few_bytes():
     example = ROOT / "examples/horovod/torch_regression.py"
     done = start("horovodrun", "-np", "2", "TERSUM_COMPRESSOR=preset:lean", "python3", example)
@@ -127,7 +127,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.soak(only=["loader"])
+@pytest.mark.long(only=["loader"])
 @pytest.mark.parametrize(
     ("program", "output"), [(WORKERS, "0\n0\n0\n"), (LOADER, "28.0\n")], ids=["plain", "loader"]
 )

@@ -40,5 +40,5 @@ if(EXISTS ${PROJECT_SOURCE_DIR}/tests/out_of_tree/run.cmake)
       -DTERSUM_PREFIX=${prefix} -DWORK_DIR=${work}/out_of_tree_${example} -DCMAKE_GENERATOR_NAME=${CMAKE_GENERATOR}
       ${sanitize} -P ${PROJECT_SOURCE_DIR}/tests/out_of_tree/run.cmake)
   endforeach()
-  set_property(TEST install.out_of_tree_fixed16 APPEND PROPERTY LABELS soak on_change)
+  tersum_long(install.out_of_tree_fixed16)
 endif()

@@ -16,7 +16,7 @@ IN_CI = [f"ddp-{spec}" for spec in KINDS]
 IN_CI += [f"{front_end}-{KINDS[2]}" for front_end in ("fsdp2", "auto", "horovod", "jax")]
 
 
-@pytest.mark.soak(but=IN_CI)
+@pytest.mark.long(but=IN_CI)
 @pytest.mark.parametrize(("front_end", "spec"), CASES)
 def test_a_host_sends_one_copy(request, front_end, spec):
     jobs = [results_of(request, "link_bytes", lambda one: one["spec"], hosts) for hosts in HOSTS]

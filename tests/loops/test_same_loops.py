@@ -29,7 +29,7 @@ IN_CI = ["ddp-*", *(f"{name}-*-topk*" for name in ("fsdp2", "auto", "horovod"))]
 IN_CI += [f"{name}-plain-preset:*" for name in ("fsdp2", "horovod")] + ["jax-plain-topk*"]
 
 
-@pytest.mark.soak(but=IN_CI)
+@pytest.mark.long(but=IN_CI)
 @pytest.mark.parametrize(("front_end", "loop", "spec"), CASES)
 def test_a_loop_ends_near_its_control(request, front_end, loop, spec):
     by_rank = results_of(request, "failures", lambda one: (one["loop"], one["spec"]))

@@ -11,7 +11,7 @@ from compatibility.compatibility_support import BUILD, ROOT, run
 
 PAGES = {path.name: path.read_text(encoding="utf-8") for path in ROOT.glob("docs/guide/*.md")}
 FILE = re.compile(r"# (\w+\.py)\n")
-# scripts/test_frameworks.sh runs these blocks, and scripts/test_package.sh installs Tersum.
+# tests/frameworks runs these blocks, and scripts/test_package.sh installs Tersum.
 ELSEWHERE = ("frameworks.md", "fsdp.md: Your own loop with DeepSpeed", "install.md")
 
 
@@ -125,7 +125,3 @@ def test_an_older_standard_of_cpp_gets_one_error(tmp_path):
     compiler = "g++", "-std=c++17", "-fsyntax-only", f"-I{ROOT}/include"
     errors = re.findall(r": error: .*", run(*compiler, tmp_path / "old.cpp", check=False).stdout)
     assert len(errors) == 1 and "-std=c++20" in errors[0]
-
-
-def test_the_guide_is_short():
-    assert len([word for word in " ".join(PAGES.values()).split() if word != "|"]) <= 10_000

@@ -31,7 +31,7 @@ foreach(transport tcp shm)
             sendrecv barrier)
       perf_run(${collective} ${ranks} ${transport} ${collective} ${small})
       if("${transport}.${ranks}" MATCHES "tcp.2|shm.5")  # the other two have both transports and both numbers
-        tersum_soak(perf.${collective}.${transport}.${ranks})
+        tersum_long(perf.${collective}.${transport}.${ranks})
       endif()
     endforeach()
   endforeach()
@@ -56,7 +56,7 @@ foreach(dtype int8 uint8 int16 int32 int64 bool fp16 bf16 fp32 fp64)
   endif()
   perf_run(allreduce.${dtype} 3 shm allreduce --dtype ${dtype} --each-op ${ops} -- ${tiny})
   if(NOT dtype STREQUAL bf16)
-    tersum_soak(perf.allreduce.${dtype}.shm.3)
+    tersum_long(perf.allreduce.${dtype}.shm.3)
   endif()
 endforeach()
 
@@ -69,5 +69,5 @@ set_tests_properties(perf.command_line PROPERTIES LABELS multiprocess TIMEOUT 30
 
 # The benchmark of components works for all of them; what it measures here means nothing.
 add_test(NAME perf.components COMMAND tersum-bench --rounds 1 --seconds 0.000001 --load $<TARGET_FILE:threshold>)
-set_tests_properties(perf.components PROPERTIES LABELS "cpu;soak;on_change" TIMEOUT 300
+set_tests_properties(perf.components PROPERTIES LABELS "cpu;long" TIMEOUT 300
   PASS_REGULAR_EXPRESSION "compressors/decode-add/above\\+ef .*join/connect/8 ranks ")

@@ -12,6 +12,6 @@ if(TERSUM_TOOLS)
     $<TARGET_FILE:tersum-plan> $<TARGET_FILE:tersum-run>)
   set_tests_properties(plan.tersum_plan PROPERTIES LABELS "cpu;multiprocess" TIMEOUT 300)
   if(TERSUM_SANITIZE)  # The other file starts the planner more than a hundred times.
-    tersum_pytest(plan test_plan_repeats.py)
+    tersum_pytest(plan ${CMAKE_CURRENT_SOURCE_DIR}/test_plan_repeats.py)
   endif()
 endif()

@@ -45,7 +45,7 @@ def plan(tmp_path):
     return planned
 
 
-@pytest.mark.soak(but=["computing0-wait"])
+@pytest.mark.long(but=["computing0-wait"])
 @pytest.mark.parametrize("waits_in", ["wait", "stream", "barrier"])
 @pytest.mark.parametrize("computing", [(10, 300), (300, 10), (10, 11, 300, 10), (10, 290, 300, 10)])
 def test_a_slow_rank_is_named_in_place_of_a_lossy_method(plan, computing, waits_in):

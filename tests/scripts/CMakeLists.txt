@@ -5,11 +5,4 @@ set_tests_properties(scripts.self_test PROPERTIES LABELS cpu TIMEOUT 300)
 add_test(NAME scripts.plots
   COMMAND ${TERSUM_TORCH_PYTHON} -B ${CMAKE_CURRENT_SOURCE_DIR}/plot_test.py ${PROJECT_SOURCE_DIR})
 set_tests_properties(scripts.plots PROPERTIES LABELS cpu TIMEOUT 300)
-
-# They test benchmarks, lint and CI itself, so they run when those change, and before a release.
-set(suites scripts.self_test scripts.plots)
-if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU AND TERSUM_TOOLS)
-  tersum_pytest(scripts .)
-  list(APPEND suites scripts)
-endif()
-set_property(TEST ${suites} APPEND PROPERTY LABELS soak on_change)
+tersum_long(scripts.self_test scripts.plots)

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from places import ROOT
 
+pytestmark = pytest.mark.long
+
 changed = runpy.run_path(str(ROOT / "scripts/common/changed.py"))
 BUILD = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/release"))
 
@@ -22,7 +24,7 @@ def suites_for(monkeypatch, *files):
     return {line.split()[-1] for line in lines if line.lstrip().startswith("Test ") and "#" in line}
 
 
-def test_a_layer_gets_its_own_tests_and_the_quick_ones_above_it():
+def test_a_layer_gets_its_own_tests_and_the_everyday_ones_above_it():
     chosen = changed["plan"](["integrations/tersum/torch/_weights/delta.py"])
     assert chosen["parts"] == ["Weights of sharded models"]
     assert chosen["whole"] == ["frameworks/weights", "torch/weights"]
@@ -59,12 +61,13 @@ def test_a_helper_gets_the_tests_that_use_it(file, user):
     assert user in changed["plan"]([file])["whole"]
 
 
-@pytest.mark.parametrize("words", [("--full", "--changed"), ("--changed", "--build")])
+@pytest.mark.parametrize("words", [("--ci", "--changed"), ("--changed", "--build")])
 def test_another_choice_beside_it_is_refused(words):
     done = subprocess.run([ROOT / "scripts/test.sh", *words], capture_output=True, text=True)
     assert done.returncode == 2 and "chooses the tests" in done.stderr
 
 
+@pytest.mark.ci
 def test_the_tables_name_only_what_exists():
     for part in changed["read_parts"]():
         assert all((ROOT / "tests" / folder).is_dir() for folder in part.whole + part.quick)
@@ -73,35 +76,10 @@ def test_the_tables_name_only_what_exists():
 
 def test_ctest_runs_the_suites_of_the_plan(monkeypatch):
     found = suites_for(monkeypatch, "compressors/methods/topk.cpp")
-    assert {"compressors_conformance_test.rest.1", "src_exchange_test.1", "frameworks"} < found
-    assert not {"src_exchange_test.rest.1", "transport_test.1", "torch.gradients"} & found
-    found = suites_for(monkeypatch, "integrations/tersum/torch/_trial/backend.py")
-    assert {"torch.trial", "python.everyday"} < found and "torch.groups" not in found
-
-
-def test_the_tests_of_scripts_run_after_a_change_to_them(monkeypatch):
-    assert {"scripts", "scripts.self_test"} < suites_for(monkeypatch, "scripts/gpu.sh")
-    assert "scripts" not in suites_for(monkeypatch, "scheduler/plan.cpp")
-
-
-def test_only_a_changed_layer_gets_suites_of_soak_tests(monkeypatch):
-    found = suites_for(monkeypatch, "integrations/tersum/_velocity.py")
-    assert {"torch.gradients.soak", "torch.sync.soak"} < found and "frameworks.soak" not in found
-    assert "torch.sync.soak" not in suites_for(monkeypatch, "tests/torch/sync/test_habits.py")
-
-
-@pytest.mark.parametrize(
-    ("mark", "is_plain"),
-    [
-        ("soak", True),
-        ("soak(but=['a'])", False),
-        ("soak(\n    only=['a']\n)", False),
-        ("soak(long=True)", False),
-    ],
-)
-def test_only_a_plain_mark_starts_a_suite_of_soak_tests(tmp_path, mark, is_plain):
-    (tmp_path / "test_new.py").write_text(f"@pytest.mark.{mark}\ndef test_it(): ...\n")
-    assert changed["has_plain_soak_tests"](tmp_path) == is_plain
+    assert {"compressors_fuzz_test.1", "src_exchange_test.1", "python.everyday"} < found
+    assert not {"src_exchange_test.long.1", "transport_test.1", "frameworks"} & found
+    found = suites_for(monkeypatch, "tests/frameworks/zero/test_zero3.py")
+    assert "frameworks" in found and not {"frameworks.zero.long", "python.everyday"} & found
 
 
 def test_an_unknown_commit_is_refused():
@@ -110,52 +88,57 @@ def test_an_unknown_commit_is_refused():
     assert done.returncode == 2 and "'no-such-commit'" in done.stderr
 
 
-def collected(folder, mark, expression):
-    """Returns what pytest collects of a test with the parameters a, b and c."""
+def collect(folder, mark, *options, of_file="[]"):
+    """Lets pytest collect a test with the parameters a, b and c."""
     (folder / "test_new.py").write_text(
-        f"import pytest\n@pytest.mark.{mark}\n"
+        f"import pytest\npytestmark = {of_file}\n@pytest.mark.{mark}\n"
         "@pytest.mark.parametrize('letter', 'abc')\ndef test_it(letter): ...\n"
     )
-    options = "-c", ROOT / "pyproject.toml", "-p", "marks", "--collect-only", "-q", "-m", expression
-    command = sys.executable, "-B", "-m", "pytest", *options, f"--rootdir={folder}", folder
-    return subprocess.run(command, capture_output=True, text=True)
+    options = "-c", ROOT / "pyproject.toml", "-p", "marks", "--collect-only", "-q", *options
+    command = sys.executable, "-B", "-m", "pytest", *options, f"--rootdir={folder}"
+    return subprocess.run([*command, folder / "test_new.py"], capture_output=True, text=True)
+
+
+def letters(done):
+    return "".join(line[-2] for line in done.stdout.splitlines() if "::" in line)
 
 
 @pytest.mark.parametrize(
-    ("mark", "in_ci"),
+    ("of_file", "mark", "tiers"),
     [
-        ("soak(only=['a'])", "bc"),
-        ("soak(but=['a', 'c*'])", "ac"),
-        ("one_case_in_ci", "a"),
-        ("one_case_in_ci\n@pytest.mark.everyday(only=['b'])", "b"),
-        ("one_case_in_ci\n@pytest.mark.soak(only=['a'])", "bc"),
+        ("[]", "long(only=['a'])", ["", "bc", "a"]),
+        ("[]", "long(but=['a', 'c*'])", ["", "ac", "b"]),
+        ("[]", "long(variants=True)", ["", "a", "bc"]),
+        ("[]", "long(on='gpus')", ["", "abc", ""]),
+        ("pytest.mark.long(variants=True)", "everyday(only=['b'])", ["b", "", "ac"]),
+        ("pytest.mark.long(variants=True)", "long(only=['a'])", ["", "bc", "a"]),
+        ("pytest.mark.long", "ci(only=['c'])", ["", "c", "ab"]),
     ],
 )
-def test_a_mark_chooses_among_parameters(tmp_path, mark, in_ci):
-    lines = collected(tmp_path, mark, "not soak").stdout.splitlines()
-    assert "".join(line[-2] for line in lines if "::" in line) == in_ci
+def test_each_case_has_exactly_one_tier(tmp_path, of_file, mark, tiers):
+    for tier, expected in zip(["everyday", "ci", "long"], tiers):
+        assert letters(collect(tmp_path, mark, f"--tier={tier}", of_file=of_file)) == expected
 
 
 @pytest.mark.parametrize(
-    ("mark", "samples"),
-    [
-        ("soak", "a"),
-        ("soak(long=True)", ""),
-        ("soak(only=['b'])", ""),
-        ("soak\n@pytest.mark.everyday", "abc"),
-    ],
+    ("of_file", "tier", "expected"),
+    [("[]", "ci", "b"), ("[]", "long", ""), ("pytest.mark.long(on='gpus')", "long", "ac")],
 )
-def test_a_change_gets_one_case_of_a_short_soak_test(tmp_path, monkeypatch, mark, samples):
-    folders = [os.path.relpath(tmp_path.resolve(), ROOT.resolve() / "tests")]
-    plan = {"whole": folders, "sampled": folders, "quick": []}
-    monkeypatch.setenv("CHOSEN_TESTS", json.dumps(plan))
-    lines = collected(tmp_path, mark, "soak").stdout.splitlines()
-    assert "".join(line[-2] for line in lines if "::" in line) == samples
+def test_only_a_mark_for_gpus_runs_a_test_there(tmp_path, of_file, tier, expected):
+    options = f"--tier={tier}", "--device=simgpu"
+    done = collect(tmp_path, "ci(on='gpus', only=['b'])", *options, of_file=of_file)
+    assert letters(done) == expected
 
 
 @pytest.mark.parametrize(
-    ("mark", "words"), [("soak(but=['d'])", "names 'd', which test_it lacks"), ("saok", "saok")]
+    ("mark", "words"),
+    [
+        ("long(but=['d'])", "names 'd', which test_it lacks"),
+        ("long(on='gpu')", "invalid arguments"),
+        ("everyday(on='gpus')", "invalid arguments"),
+        ("nightly", "nightly"),
+    ],
 )
 def test_a_wrong_mark_is_an_error(tmp_path, mark, words):
-    done = collected(tmp_path, mark, "not soak")
+    done = collect(tmp_path, mark)
     assert done.returncode == 2 and words in done.stdout

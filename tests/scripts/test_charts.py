@@ -14,6 +14,8 @@ import tersum
 from tersum.compare._charts import Series, bar_chart, line_chart, scatter_chart
 from tersum.compare._progress import Bar
 
+pytestmark = pytest.mark.long
+
 SCRIPTS = Path(__file__).resolve().parents[2] / "scripts"
 
 

@@ -14,6 +14,8 @@ ROOT = Path(__file__).parents[2]
 sys.path.append(str(ROOT / "scripts/demo"))
 import comparison  # noqa: E402
 
+pytestmark = pytest.mark.long
+
 RUN = comparison.Run("plain", 4.0, 40.0, 30.0, 5.0, 4.0, 48.0)
 TAKEN = "tersum: takes over a model"
 
@@ -23,7 +25,7 @@ def cells_of(output):
     return [re.split(r" *\| *", line)[1:-1] for line in re.findall(r"^\|.*", output, re.M)[2:]]
 
 
-@pytest.mark.soak(only=["emulation"])
+@pytest.mark.long(only=["emulation"])
 @pytest.mark.parametrize("has_namespaces", [True, False], ids=["netlab", "emulation"])
 def test_without_a_hub_both_runs_train_on_the_same_link(tmp_path, has_namespaces):
     pytest.importorskip("transformers")

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 CUDA_13 = "75;80;86;89;90;100;120"
 CUDA_12_5 = "70;75;80;86;89;90"

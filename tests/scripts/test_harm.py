@@ -7,6 +7,8 @@ import pytest
 import tersum.torch
 import torch
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def harm(monkeypatch):

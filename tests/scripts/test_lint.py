@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ["lint.sh", "lint/lint.py", "lint/compile_flags.py", "lint/one_check.py", "lint/tidy.py"]
 INTEGER_DIVISION = "inline double half(int count) {\n  return 1.0 * (count / 2);\n}\n"

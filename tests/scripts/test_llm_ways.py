@@ -16,6 +16,8 @@ sys.path += [str(Path(__file__).parents[2] / folder) for folder in ("bench", "be
 import gpu_quick
 import llm
 
+pytestmark = pytest.mark.long
+
 preload("transformers.models.llama.modeling_llama")
 
 

@@ -13,6 +13,8 @@ sys.path += [str(ROOT / ".ci"), str(ROOT / "scripts/common")]
 from count_tests import count  # noqa: E402
 from failures import judge  # noqa: E402
 
+pytestmark = pytest.mark.long
+
 TIMEOUT = "tersum.torch._errors.BackendError: Timed out: all_reduce waits for rank 1"
 LOST = "tersum._library.PeerLost: rank 1 died (connection closed)"
 GLOO = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:80"

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 USUAL = "bash cat chmod dirname env grep head mkdir mktemp readlink realpath rm".split()
 USUAL += "sed sh sort tail tee tr".split()

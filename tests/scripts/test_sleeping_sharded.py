@@ -10,6 +10,8 @@ sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
 import sleeping_sharded as benchmark  # noqa: E402
 from sleeping_sharded_rank import Case, Step  # noqa: E402
 
+pytestmark = pytest.mark.long
+
 TINY = "4 --layers 2 --steps 1 --runs 1 --mbit 100 --delay-ms 0"
 
 

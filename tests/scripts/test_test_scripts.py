@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 COUNTS = 'echo "${0##*/}" >> calls; echo "1 passed, 0 failed"'
 TOOLS = {
     "bin/cmake": """
         [ "$1" != --build ] || echo "$3 ${*:6}" >> builds
         [ "$3" != "${BROKEN:-}" ] || { echo "error: in $3"; exit 1; }
-        [ "$2" != "${MISCONFIGURED:-}" ] || { echo "CMake Error: in $2"; exit 1; }
     """,
     "bin/ctest": """
         echo "$2 ${*:13}" >> calls
@@ -34,21 +35,27 @@ TOOLS = {
     "scripts/setup.sh": 'echo "setup.sh $*" >> builds',
     "scripts/docs.sh": COUNTS,
     "scripts/lint.sh": COUNTS,
+    "scripts/test_finetuning.sh": COUNTS,
     "scripts/test_gcc13.sh": COUNTS,
+    "scripts/test_simgpu.sh": COUNTS,
+    "scripts/test_soft_roce.sh": COUNTS,
+    "scripts/test_without_cuda.sh": COUNTS,
+    "scripts/torch_versions.sh": COUNTS,
+    "tests/starters/run.sh": COUNTS,
     "scripts/test_package.sh": COUNTS,
     "scripts/test_releases.sh": COUNTS,
     "scripts/test_tensorflow.sh": COUNTS,
     "scripts/lint/check_syntax.py": COUNTS,
 }
-EVERYDAY, REST = "build/release -L everyday", "build/release -LE soak|everyday"
-SOAK = "build/release -L soak"
-CHOICE = f"{SOAK} -L choice"
+EVERYDAY, CI = "build/release -L everyday", "build/release -LE everyday|long"
+LONG, SIMGPU = "build/release -L long", "build/simgpu -L gpu -LE long"
+NEEDS_DEBIAN = "test_soft_roce.sh"
 
 
 @pytest.fixture
 def run(tmp_path):
     """Returns exit status, last line, and what has been tested."""
-    for folder in "bin", "build/keras/bin", "scripts/lint":
+    for folder in "bin", "build/keras/bin", "scripts/lint", "tests/starters":
         (tmp_path / folder).mkdir(parents=True)
     for folder in "scripts/common", ".ci":
         shutil.copytree(ROOT / folder, tmp_path / folder)
@@ -74,12 +81,9 @@ def run(tmp_path):
     ("words", "calls"),
     [
         ([], [EVERYDAY]),
-        (["--full"], ["build/release -LE soak"]),
-        (["--rest"], [REST]),
-        (["--all"], ["build/release"]),
-        (["--soak"], [SOAK]),
-        (["--choice"], [CHOICE]),
-        (["dev", "simgpu", "--all"], ["build/dev", "build/simgpu -L choice -LE soak"]),
+        (["--ci"], [CI]),
+        (["--long"], [LONG]),
+        (["dev", "simgpu", "--ci"], [CI.replace("release", "dev"), SIMGPU]),
     ],
 )
 def test_options_choose_the_tests(run, words, calls):
@@ -90,7 +94,7 @@ def test_options_choose_the_tests(run, words, calls):
     ("words", "work"),
     [
         ([], ["setup.sh", "release --target everyday_tests"]),
-        (["--full"], ["setup.sh tests", "release"]),
+        (["--ci"], ["setup.sh tests", "release"]),
         (["--build"], ["setup.sh tests", "release"]),
     ],
 )
@@ -105,16 +109,18 @@ def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
     assert found == (1, "1 passed, 1 failed", [EVERYDAY])
 
 
-def test_ci_runs_everything_once_and_counts_a_failure_in_the_background(run):
-    status, counts, calls = run(".ci/run", MISCONFIGURED="simgpu")
+@pytest.mark.ci
+def test_ci_runs_everything_once_and_counts_a_failure_in_the_background(run, tmp_path):
+    (tmp_path / "scripts/lint.sh").write_text("#!/bin/sh\necho 'Traceback'; exit 1\n")
+    status, counts, calls = run(".ci/run")
     assert (status, counts) == (1, f"{len(calls)} passed, 1 failed, 0 skipped")
     assert calls[0] == EVERYDAY and len(set(calls)) == len(calls)
-    assert {REST, CHOICE, "docs.sh", "check_syntax.py"} < set(calls)
+    assert {CI, SIMGPU, "docs.sh", "check_syntax.py"} < set(calls)
 
 
 def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
     (tmp_path / ".ci/rerun.py").write_text("raise SystemExit(1)")
-    assert run(".ci/run", "sanitizers", "package", TIMES_OUT="build/tsan")[0] == 1
+    assert run(".ci/run", "--long", "sanitizers", "package", TIMES_OUT="build/tsan")[0] == 1
     assert (tmp_path / "output").read_text().splitlines()[-3:-1] == [
         "== the part sanitizers has failed, see build/ci-sanitizers.log",
         "== failed: 1/1 Test #1: slow ....***Timeout  1.00 sec",
@@ -124,37 +130,35 @@ def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
 def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
     assert run(".ci/run")[0] == 0
     rows = (tmp_path / "build/times.md").read_text().splitlines()
-    assert rows[-2:] == ["| release | a | 45 |", "| | 0 quicker suites | 0 |"]
-    assert {"everyday", "rest", "lint,", "all"} < {row.split()[1] for row in rows if " " in row}
+    assert rows[-2:] == ["| release | a | 30 |", "| | 1 quicker suites | 15 |"]
+    assert {"everyday", "cpu", "simgpu", "lint,", "all"} < {
+        row.split()[1] for row in rows if " " in row
+    }
 
 
-def test_the_two_commands_of_ci_test_every_preset_between_them(run):
-    assert run(".ci/run", "--short")[::2] == (2, [])
-    usual = {call.split()[0] for call in run(".ci/run")[2]}
-    both = {call.split()[0] for call in run(".ci/run", "--long")[2]}
-    assert {"build/release", "lint.sh"} < usual
-    scripts = {"test_gcc13.sh", "test_package.sh", "test_releases.sh"}
-    presets = {"build/simgpu", "build/asan-ubsan", "build/tsan", "build/cuda"}
-    assert both - usual == presets | scripts
+def test_the_long_tier_calls_every_script_that_runs_tests(run):
+    assert run(".ci/run", "--short")[::2] == run(".ci/run", "sanitizers")[::2] == (2, [])
+    calls = run(".ci/run", "--long")[2]
+    presets = {"build/asan-ubsan", "build/tsan", "build/cuda"}
+    scripts = {script.name for script in ROOT.glob("scripts/test_*.sh")}
+    assert LONG in calls and presets | scripts < {call.split()[0] for call in calls}
 
 
-def test_the_jobs_of_the_workflow_run_all_parts_of_both_commands(run, tmp_path):
-    run(".ci/run")
-    whole = sorted(run(".ci/run", "--long")[2])
+@pytest.mark.parametrize(("workflow", "options"), [("test.yml", []), ("long.yml", ["--long"])])
+def test_the_jobs_of_a_workflow_run_all_parts_of_its_tier(run, tmp_path, workflow, options):
+    whole = sorted(call for call in run(".ci/run", *options)[2] if call != NEEDS_DEBIAN)
     (tmp_path / "calls").write_text("")
-    workflow = (ROOT / ".github/workflows/test.yml").read_text()
-    for job in re.search(r"parts: \[(.*)\]", workflow)[1].split(", "):
-        status, _, calls = run(".ci/run", *job.split())
+    text = (ROOT / ".github/workflows" / workflow).read_text()
+    for job in re.search(r"parts: \[(.*)\]", text)[1].split(", "):
+        status, _, calls = run(".ci/run", *options, *job.split())
         assert status == 0
     assert sorted(calls) == whole
 
 
 def test_only_ci_gives_a_second_run_and_names_the_test_at_its_end(run, tmp_path):
     assert run("scripts/test.sh", "tsan", TIMES_OUT="build/tsan")[:2] == (1, "0 passed, 1 failed")
-    assert run(".ci/run", "--long", TIMES_OUT="build/tsan")[:2] == (
-        0,
-        "7 passed, 0 failed, 0 skipped",
-    )
+    found = run(".ci/run", "--long", "sanitizers", TIMES_OUT="build/tsan")
+    assert found[:2] == (0, "2 passed, 0 failed, 0 skipped")
     assert (tmp_path / "output").read_text().splitlines()[-2] == (
         "== unsteady, passed only in a second run: tsan: slow (it ran past its time limit)"
     )

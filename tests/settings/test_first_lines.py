@@ -50,8 +50,8 @@ def test_the_variable_for_sums_says_that_it_misses_an_exchange():
     assert ADVICE not in exchange({"compressor": "none"}, SUM_COMPRESSOR=LEAN)
 
 
-@pytest.mark.soak
-@pytest.mark.one_case_in_ci
+@pytest.mark.long
+@pytest.mark.long(variants=True)
 @pytest.mark.parametrize("compression", ["fp16", "none"])
 def test_and_that_it_misses_horovods_optimizer(compression):
     output = horovod(compression, SUM_COMPRESSOR=LEAN)
@@ -68,7 +68,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_and_that_it_misses_gloo():
     output = run(sys.executable, "-c", ON_GLOO, ranks=2, TERSUM_SUM_COMPRESSOR=LEAN).stdout
     assert output.count('init_process_group("tersum")') == 1, output
@@ -94,8 +94,8 @@ def test_whoever_has_chosen_is_not_told(options, variables):
     assert "TERSUM_AUTO" not in exchange(options, **{"AUTO": LEAN, **variables})
 
 
-@pytest.mark.soak
-@pytest.mark.one_case_in_ci
+@pytest.mark.long
+@pytest.mark.long(variants=True)
 @pytest.mark.parametrize(
     ("kind", "variables"),
     [
@@ -159,7 +159,7 @@ def test_the_log_names_the_method_of_sync():
     assert len(re.findall("sync: .*steps=7, .*compressor=", output)) == 1, output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_trial_of_tersum_auto_is_not_taken_for_training(tmp_path):
     variables = {"auto": "topk", "compressor": "topk", "log": "info", "emulate": "100Mbit/s"}
     output = launch(PROGRAMS / "plain.py", tmp_path, "ddp", **variables).output

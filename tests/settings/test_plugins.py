@@ -56,14 +56,14 @@ def test_python_can_name_it_in_code():
     run(sys.executable, "-c", program)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_horovod_uses_it():
     output = horovod(PLUGINS=PLUGIN, COMPRESSOR="above:tau=0.5+ef", AUTO="preset:lean")
     assert output.count("compressed") == 2 and "TERSUM_AUTO" not in output
 
 
-@pytest.mark.soak
-@pytest.mark.one_case_in_ci
+@pytest.mark.long
+@pytest.mark.long(variants=True)
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_tersum_auto_uses_it(tmp_path, kind):
     variables = {"auto": "above:tau=2.5+ef", "plugins": str(PLUGIN), "emulate": "100mbit"}

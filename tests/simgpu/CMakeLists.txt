@@ -1,7 +1,4 @@
-# Tests of the simulated GPU itself, and of the GPU code on it. Labels:
-#   gpu          all of them, with cuda_test and src_device_test: scripts/test_simgpu.sh runs them on 4 GPUs
-#   choice       those that CI takes: scripts/test.sh simgpu
-#   each_count   cuda_test and src_device_test: test_simgpu.sh runs them, and the choice, on 1, 2 and 8 GPUs too
+# Tests of the simulated GPU itself, and of the GPU code on it. All have the label `gpu`, and CI runs those without the label `long`.
 if(NOT TERSUM_SIMGPU)
   return()
 endif()
@@ -14,7 +11,7 @@ add_library(simulated_nvml SHARED nvml.cpp)
 set_target_properties(simulated_nvml PROPERTIES OUTPUT_NAME nvidia-ml SOVERSION 1 CXX_VISIBILITY_PRESET default)
 target_link_libraries(simulator_test PRIVATE tersum_cuda simulated_nvml GTest::gtest GTest::gtest_main)
 add_test(NAME simgpu.simulator COMMAND simulator_test)
-set_tests_properties(simgpu.simulator PROPERTIES LABELS "gpu;choice" TIMEOUT 120)
+set_tests_properties(simgpu.simulator PROPERTIES LABELS gpu TIMEOUT 120)
 
 # The kernels that read other hosts' bytes, with their tests, under the address and undefined-behaviour sanitizers.
 set(kernels ${SIMGPU_REWRITTEN}/cuda/delta/changes.cu.cpp)
@@ -26,7 +23,7 @@ target_compile_options(sanitized_changes_test PRIVATE -O1 -g1 -fsanitize=address
 target_link_options(sanitized_changes_test PRIVATE -fsanitize=address,undefined)
 add_test(NAME simgpu.sanitized_changes COMMAND sanitized_changes_test)
 # A kernel's threads are fibers, of whose stacks the sanitizer knows nothing.
-set_tests_properties(simgpu.sanitized_changes PROPERTIES LABELS "gpu;choice" TIMEOUT 300
+set_tests_properties(simgpu.sanitized_changes PROPERTIES LABELS gpu TIMEOUT 300
   ENVIRONMENT ASAN_OPTIONS=detect_stack_use_after_return=0:detect_leaks=0)
 
 # A copy of package and library with faults in them.
@@ -49,7 +46,7 @@ target_link_libraries(planted_test PRIVATE planted_code tersum_options tersum_tr
 target_compile_options(planted_test PRIVATE -O0)
 function(simgpu_planted name fault symptom)
   add_test(NAME simgpu.planted_${name} COMMAND planted_test --gtest_filter=PeerAccess.OneBrokenDirection*)
-  set_tests_properties(simgpu.planted_${name} PROPERTIES LABELS choice TIMEOUT 600 PASS_REGULAR_EXPRESSION "${symptom}"
+  set_tests_properties(simgpu.planted_${name} PROPERTIES LABELS "gpu;long" TIMEOUT 600 PASS_REGULAR_EXPRESSION "${symptom}"
     ENVIRONMENT "TERSUM_SPIN_US=0;SIMGPU_DRIVER=12040;PLANTED_FAULT=${fault}")
 endfunction()
 simgpu_planted(driver "a call needs driver 570" "cudaErrorCallRequiresNewerDriver.*FAILED")
@@ -59,66 +56,41 @@ add_custom_target(simgpu_tests)
 add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
   src_device_specs_test planted_test sanitized_changes_test tersum-info tersum-plan)
 
-# simgpu_choice(<name> <parts> <variables> <command>...): those tests of a program that CI takes. The label gpu runs it whole.
-function(simgpu_choice name parts variables)
+# simgpu_gtest(<name> <parts> <variables> <program>): the tests of a program that lack the mark kLong. The long tier runs it whole.
+function(simgpu_gtest name parts variables program)
   foreach(part RANGE 1 ${parts})
     math(EXPR shard "${part} - 1")
-    add_test(NAME simgpu.${name}.${part} COMMAND ${ARGN})
-    set_tests_properties(simgpu.${name}.${part} PROPERTIES LABELS choice TIMEOUT 600 COST 40
+    add_test(NAME simgpu.${name}.${part} COMMAND ${program} --unmarked=long)
+    set_tests_properties(simgpu.${name}.${part} PROPERTIES LABELS gpu TIMEOUT 600 COST 40
       ENVIRONMENT "TERSUM_SPIN_US=0;GTEST_TOTAL_SHARDS=${parts};GTEST_SHARD_INDEX=${shard};${variables}")
   endforeach()
 endfunction()
 
-simgpu_choice(kernels 2 SIMGPU_DEVICES=4 cuda_test --unmarked=soak)
-simgpu_choice(runtime 3 SIMGPU_DEVICES=4 src_device_test --unmarked=soak)
-simgpu_choice(specs 2 SIMGPU_DEVICES=2 src_device_specs_test --unmarked=soak)
-simgpu_choice(turing 1 "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;NCCL_P2P_LEVEL=SYS;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
-  cuda_test --marked=turing)
+simgpu_gtest(kernels 2 SIMGPU_DEVICES=4 cuda_test)
+simgpu_gtest(runtime 3 SIMGPU_DEVICES=4 src_device_test)
+simgpu_gtest(specs 2 SIMGPU_DEVICES=2 src_device_specs_test)
+simgpu_gtest(turing 1 "SIMGPU_DEVICES=2;SIMGPU_CAPABILITY=75;SIMGPU_NVLINK=0;NCCL_P2P_LEVEL=SYS;SIMGPU_REVERSE=1;SIMGPU_DRIVER=13000"
+  cuda_test)
+tersum_long(simgpu.turing.1)
 
 add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elastic.py ${PROJECT_BINARY_DIR}
   --device simgpu --events 15 --seed 3 --heartbeat-ms 2500)
-set_tests_properties(simgpu.chaos PROPERTIES LABELS gpu TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
+set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;long" TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
-# simgpu_pytest(<name> <arguments of pytest_suite>...)
-function(simgpu_pytest name)
-  pytest_suite(simgpu.${name} ${ARGN} OPTIONS --device simgpu PROCESSES 1
-    VARIABLES TERSUM_SPIN_US=0 SIMGPU_LIBRARY=$<TARGET_FILE:simgpu> SIMGPU_CUDA_HEADERS=${SIMGPU_CUDA_HEADERS})
-endfunction()
-
-# only_on_gpus(<name> <file or folder>...): CI takes all but their soak tests.
-function(only_on_gpus name)
-  take_pytest_files(files ${ARGN})
-  simgpu_pytest(${name} FILES ${files} MARKS "not soak and not planted" LABELS gpu choice)
-  foreach(file IN LISTS files)
-    get_filename_component(stem ${file} NAME_WE)
-    simgpu_pytest(${stem}.soak FILES ${file} WITH soak MARKS soak LABELS gpu)
-  endforeach()
-endfunction()
-
-only_on_gpus(memory test_ledger.py test_memory_bound.py test_main_job.py)
-only_on_gpus(device .)
-only_on_gpus(torch ${tests}/torch/gpu)
-
-simgpu_pytest(planted_faults FILES ${pytest_files} WITH planted MARKS planted LABELS gpu)
+# The long tests of this file need the package with planted faults.
+take_pytest_files(planted_faults test_planted_faults.py)
+pytest_suite(simgpu.planted_faults TIER long FILES ${planted_faults})
 set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
 set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
   PYTHONPATH=${planted}/python:${python_startup} TORCH_EXTENSIONS_DIR=${planted}/extensions)
+pytest_suite(simgpu.planted_races TIER ci FILES ${planted_faults})
 
-# The tests that the release preset runs on CPUs. Those of the frameworks fork from a process that has imported them.
-get_property(on_cpus GLOBAL PROPERTY pytest_files_left)
-folders_of(folders ${on_cpus})
-foreach(folder IN LISTS folders)
-  file(GLOB files ${tests}/${folder}/test_*.py)
-  string(REPLACE / . name ${folder})
-  simgpu_pytest(${name}.soak FILES ${files} WITH on_gpus MARKS "on_gpus and not on_gpus_in_ci" LABELS gpu)
-endforeach()
-set_tests_properties(simgpu.test_ledger.soak simgpu.test_main_job.soak simgpu.test_memory_bound.soak
-  simgpu.torch.differential.soak PROPERTIES COST 1000)  # They have little code, but take longest.
-set(in_ci WITH on_gpus_in_ci MARKS on_gpus_in_ci LABELS gpu choice)
-take_pytest_files(files ${tests}/frameworks ${tests}/frameworks/auto ${tests}/frameworks/weights ${tests}/frameworks/zero)
-simgpu_pytest(frameworks FILES ${files} ${in_ci})
-take_pytest_files(files ${tests}/torch/auto ${tests}/torch/trial)
-simgpu_pytest(auto FILES ${files} ${in_ci})
-get_property(files GLOBAL PROPERTY pytest_files_left)
-simgpu_pytest(layers FILES ${files} ${in_ci})
+tersum_pytest(device .)
+tersum_pytest(torch ${tests}/torch/gpu)
+tersum_pytest(frameworks ${tests}/frameworks ${tests}/frameworks/auto ${tests}/frameworks/weights ${tests}/frameworks/zero)
+tersum_pytest(auto ${tests}/torch/auto ${tests}/torch/trial)
+remaining_pytest_folders(folders)
+tersum_pytest(layers ${folders})
+set_tests_properties(simgpu.test_ledger.long simgpu.test_main_job.long simgpu.test_memory_bound.long
+  PROPERTIES COST 1000)  # They have little code, but take longest.

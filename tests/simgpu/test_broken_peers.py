@@ -129,7 +129,7 @@ def train_with_residuals(rank: Rank, entry: str, saved: list[Any] | None) -> tup
     return bits_of(model), state
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("entry", ["ddp", "fsdp2", "fsdp1", "zero2", "zero3"])
 def test_a_broken_host_goes_on_from_the_residuals_of_a_sound_one(job: Any, entry: str) -> None:
     if entry.startswith("zero") and not importlib.util.find_spec("deepspeed"):

@@ -90,7 +90,7 @@ def weights_in_shares(rank, entries):
             assert 0.5 < pcie(step) / (step["gathered"] / gpus) <= 0.6, (entry, step)
 
 
-@pytest.mark.soak(only=["*-2x1", "*-2x4"])
+@pytest.mark.long(only=["*-2x1", "*-2x4"])
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
 @pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
 def test_weights_cross_pcie_and_the_cpu_as_little_as_promised(job, entries, gpus):
@@ -119,7 +119,7 @@ def memory_beside_the_share(rank, entries):
             assert max(grown) <= (4 << 20) + (64 << 10), (entry, way, extra)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
 @pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
 def test_memory_beside_the_share_does_not_grow_with_the_layers(job, entries, gpus):
@@ -157,7 +157,7 @@ def micro_batches(rank, entries):
             assert found[0] <= 1.05 / rank.size and found[1] <= 3.15 / rank.size, (found, what)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("gpus", [2, 4], ids=["2x2", "2x4"])
 @pytest.mark.parametrize("entries", [FSDP, ZERO[1:]], ids=["fsdp", "zero"])
 def test_memory_and_pcie_of_the_sums_of_micro_batches(job, entries, gpus):
@@ -176,7 +176,7 @@ def added_by_offloading(rank, entries):
         assert 0 < added["delta"] <= 1.5 * added["plain"], (entry, added)
 
 
-@pytest.mark.soak(only=["*-2x1", "*-2x4"])
+@pytest.mark.long(only=["*-2x1", "*-2x4"])
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
 @pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
 def test_offloading_adds_little_more_than_without_tersum(job, entries, gpus):

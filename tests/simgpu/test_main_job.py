@@ -25,7 +25,7 @@ def require_resume(kind, whole, resumed):
         assert resumed.hashes == whole.hashes and resumed.first["losses"] == [middle, last]
 
 
-@pytest.mark.soak(only=["zero2-local", "zero3 --leaf-local"])
+@pytest.mark.long(only=["zero2-local", "zero3 --leaf-local"])
 @pytest.mark.parametrize(
     ("kind", "accumulation"),
     [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local"), ("zero3 --leaf", "local")],
@@ -48,7 +48,7 @@ def test_it_sends_a_fifth_of_a_ring_and_resumes(tmp_path, device, kind, accumula
     assert 0 < reported_bytes(whole.output) <= ring / 5
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_path, device):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed", "peft"))):
         pytest.skip("needs Transformers, DeepSpeed and PEFT")
@@ -66,7 +66,7 @@ def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_p
     assert 0 < reported_bytes(ours.output) - size <= ours.first["passes"] * 3 / 4 * 2 * size / 5
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "mib"), [("fsdp2", 840), ("zero3", 1672)])
 def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     """ZeRO 3 has its default bucket of 1 GB. The job scores three batches before it trains."""

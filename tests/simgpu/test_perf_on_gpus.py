@@ -4,7 +4,7 @@ import pytest
 from compatibility.compatibility_support import BUILD, run
 from perf.perf_programs import NCCL_TESTS, measure, refusal, rows_of
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -27,7 +27,7 @@ def on_two_hosts(test):
     return functools.partial(test, hosts="ab")
 
 
-@pytest.mark.planted
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "test", "symptom"),
     [

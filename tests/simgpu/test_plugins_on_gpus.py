@@ -4,7 +4,7 @@ import pytest
 from compatibility.compatibility_support import BUILD, run
 from perf.perf_programs import measure
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 PLUGIN = BUILD / "tests/perf/libthreshold.so"
 

@@ -107,7 +107,7 @@ def misaligned_parts(rank):
         weights.deltas.close()
 
 
-@pytest.mark.soak(only=["aab-0"])
+@pytest.mark.long(only=["aab-0"])
 @pytest.mark.parametrize(("hosts", "ipc"), [("aab", 1), ("aab", 0), ("aaaabbbbcccc", 1)])
 def test_misaligned_parts_cross_pcie_in_whole_rows_without_peer_access(job, hosts, ipc):
     environment = {"SIMGPU_DEVICES": "4", "SIMGPU_PEER_ACCESS": "0", "SIMGPU_LAG_US": "0"}

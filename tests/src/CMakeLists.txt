@@ -10,18 +10,18 @@ function(src_test name pattern)
 endfunction()
 
 if(TARGET tersum_cuda)
-  src_test(device_specs ^device/specs LABELS gpu)
+  src_test(device_specs ^device/specs LABELS gpu long)
   target_compile_definitions(src_device_specs_test PRIVATE TERSUM_COMPRESSORS_PAGE="${PROJECT_SOURCE_DIR}/docs/reference/compressors.md")
-  src_test(device ^device/ MANY LABELS gpu each_count)  # they skip where there is no GPU
+  src_test(device ^device/ MANY LABELS gpu long)  # they skip where there is no GPU
   set_source_files_properties(device/by_host_test.cpp PROPERTIES COMPILE_DEFINITIONS TERSUM_STORED_FOLDER="${PROJECT_SOURCE_DIR}/tests/compatibility/stored/gpus")
 endif()
 list(FILTER left EXCLUDE REGEX ^device/)
-src_test(collectives ^collectives/ MANY EVERYDAY WITH_REST)
+src_test(collectives ^collectives/ MANY EVERYDAY WITH_LONG)
 src_test(delta ^delta/ TOGETHER EVERYDAY)
-src_test(exchange ^exchange/ MANY EVERYDAY WITH_REST)
+src_test(exchange ^exchange/ MANY EVERYDAY WITH_LONG)
 src_test(fetch ^fetch/ TOGETHER EVERYDAY)
 src_test(sums ^sums/ TOGETHER EVERYDAY)
-src_test(runtime_slow ^runtime/slow LABELS cpu slow soak)
+src_test(runtime_slow ^runtime/slow LABELS cpu no_sanitizers long)
 # A test starts up to two jobs, and device_job.hpp gives each five minutes.
 src_test(runtime_processes ^runtime/processes LABELS cpu multiprocess TIMEOUT 630)
 src_test(runtime ^runtime/)

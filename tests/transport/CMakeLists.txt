@@ -3,7 +3,7 @@ target_link_libraries(tersum_transport_support PUBLIC tersum_transport PRIVATE t
 target_include_directories(tersum_transport_support PUBLIC ${PROJECT_SOURCE_DIR}/tests)
 
 # One program, and one more for each *_test.cpp that has labels, a timeout or a number of processes of its own.
-set(large_message_test_LABELS slow soak)
+set(large_message_test_LABELS no_sanitizers long)
 set(large_message_test_TIMEOUT 600)
 set(peer_death_test_LABELS multiprocess)
 # Alone: it counts the turns of an idle transport.
@@ -31,4 +31,4 @@ foreach(test IN LISTS tests)
   tersum_test(transport_${stem} SOURCES ${test} LIBS tersum_transport_support
     LABELS cpu ${${stem}_LABELS} PROCESSES ${processes} TIMEOUT ${timeout})
 endforeach()
-tersum_test(transport_test SOURCES ${together} LIBS tersum_transport_support TIMEOUT 300 TOGETHER EVERYDAY WITH_REST)
+tersum_test(transport_test SOURCES ${together} LIBS tersum_transport_support TIMEOUT 300 TOGETHER EVERYDAY WITH_LONG)

@@ -77,7 +77,7 @@ TEST_P(Conformance, ShowsEachArrivalWithItsEnvelopeBeforeItIsMatched) {
   EXPECT_TRUE(job.listener(0).arrivals.empty());
 }
 
-MARK_ONLY(kRest, "encrypted*");
+MARK_ONLY(kLong, "encrypted*");
 TEST_P(Conformance, KeepsTheOrderOfMessagesWithEqualKeys) {
   constexpr int kMessages = 1000;
   Job job(GetParam(), 2);
@@ -463,7 +463,7 @@ void storm_rank(Transport& transport, int rank, int ranks, ::testing::AssertionR
   }
 }
 
-MARK_ONLY(kRest, "encrypted*");
+MARK_ONLY(kLong, "encrypted*");
 TEST_P(Conformance, WithstandsAStormOfEightRanksInThreads) {
   constexpr int kRanks = 8;
   auto transports = GetParam().make(kRanks);

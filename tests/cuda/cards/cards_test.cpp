@@ -14,7 +14,6 @@
 #include "cuda/core/error.hpp"
 #include "harness/marks.hpp"
 
-MARK_FILE(kTuring);
 
 namespace tersum::gpu {
 namespace {

@@ -164,7 +164,6 @@ std::map<std::string, Update> updates_of(std::size_t bytes) {
   return all;
 }
 
-MARK(kTuring);
 TEST_F(ChangeKernels, KeepEveryBitAtAnyLengthAndAlignment) {
   std::size_t turn = 0;
   for (const std::size_t bytes : {std::size_t{1001}, kTile, kTile + 1, 5 * kTile - 6}) {

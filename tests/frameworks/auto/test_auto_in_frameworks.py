@@ -8,13 +8,13 @@ from engines import ENVIRONMENT
 from launching import launch
 from places import PROGRAMS
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN, SLOW = "preset:lean", "100mbit"
 ACCUMULATING = Path(__file__).parents[1] / "programs/accumulating.py"
 
 
-@pytest.mark.soak(but=["zero3-3-local"])
+@pytest.mark.long(but=["zero3-3-local"])
 @pytest.mark.parametrize(
     ("kind", "passes", "accumulation"),
     [("zero2", 3, "local"), ("zero3", 3, "local"), ("zero3", 1, "none")],
@@ -30,7 +30,7 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
     assert result.hashes == by_hand.hashes
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("way", "accumulation"),
     [

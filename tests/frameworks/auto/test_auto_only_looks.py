@@ -102,7 +102,7 @@ def on_a_fast_link(rank):
     del os.environ["TERSUM_EMULATE"]
 
 
-@pytest.mark.soak(but=["share one host-fsdp2", "share one host-zero2", "no clear gain-ddp"])
+@pytest.mark.long(but=["share one host-fsdp2", "share one host-zero2", "no clear gain-ddp"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("why", ["share one host", "no clear gain", "unsupported"])
 def test_a_job_that_is_left_alone_cannot_tell(kind, why):
@@ -113,7 +113,7 @@ def test_a_job_that_is_left_alone_cannot_tell(kind, why):
     assert ours.results == plain(observer, kind, why == "unsupported")
 
 
-@pytest.mark.soak(but=["fsdp2"])
+@pytest.mark.long(but=["fsdp2"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "zero3"])
 def test_a_takeover_can_be_told_but_compiles_nothing_again(kind):
     ours, right = run(observer, kind, False, auto=LEAN), plain(observer, kind, False)
@@ -168,7 +168,7 @@ LISTENERS = {
 }
 
 
-@pytest.mark.soak(
+@pytest.mark.long(
     but=["ddp-_has_peers-on_one_rank", "ddp-_watch-on_one_rank", "ddp-on_save-on_one_rank"]
 )
 @pytest.mark.parametrize("ranks", [(1,), (0, 1)], ids=["on_one_rank", "on_all_ranks"])

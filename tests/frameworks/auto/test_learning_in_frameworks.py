@@ -16,7 +16,7 @@ from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from programs.options import take_cpus_for_gpus
 from unchanged import LEAN, LEFT, Net, batch, flat, run, same, wrapped
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 LOSSY = rf"takes over .*(Net|Teacher|Lit) with {LEAN}"
 
@@ -62,7 +62,7 @@ def with_a_rate_of_one(rank):
     steps(engine(2, net, optimizer, **BF16), 1)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_learning_rate_of_one_does_not_cost_zero_2_its_delta():
     assert "TERSUM_TORCH_WEIGHTS=delta " in run(with_a_rate_of_one, auto=LEAN).said
 
@@ -71,7 +71,7 @@ def with_zero_3(rank):
     steps(engine(3), 1)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_lines_of_zero_3_advise_leaf_modules():
     assert '"leaf_module": {"classes": ["Block"]}' in run(with_zero_3, auto=LEAN).said
 
@@ -84,7 +84,7 @@ def trains_in_stages(rank, count):
     multiprocessing.util._run_finalizers(100)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("count", [6, 12])
 def test_a_first_stage_with_few_gradients_gives_no_advice_against_tersum(count):
     said = run(trains_in_stages, count, auto=LEAN, environment={"TERSUM_COMPRESSOR": LEAN}).said
@@ -127,7 +127,7 @@ def distils(rank, version, is_frozen, saves_at):
     return statistics(teacher)["link_sent_bytes"] - before
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("saves_at", [3, 0])
 @pytest.mark.parametrize("is_frozen", [False, True])
 @pytest.mark.parametrize("version", [2, 1])
@@ -145,7 +145,7 @@ def learns_later(rank):
     optimizer.step()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_model_that_is_frozen_at_a_checkpoint_gets_the_compressor_when_it_learns():
     said = run(learns_later, auto=LEAN).said
     assert re.findall(LOSSY, said) == ["Net"] and said.count("takes over") == 1
@@ -185,7 +185,7 @@ def with_lightning(rank, folder, resumes):
     trainer.save_checkpoint(folder / "last.ckpt")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_lightnings_sanity_check_does_not_call_the_model_untrained(tmp_path):
     said = run(with_lightning, tmp_path, False, auto=LEAN, backend=None).said
     assert "takes over the weights of" in said and "trained" not in said
@@ -226,7 +226,7 @@ def gains_nothing(rank):
     choices.best_of = lambda *_: choices.PLAIN
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 @pytest.mark.parametrize("program", [with_trainer, with_accelerate, with_deepspeed, with_lightning])
 @pytest.mark.parametrize(
     ("first", "second", "advised"),

@@ -75,7 +75,7 @@ def train(rank, kind, name):
     return flat(model)
 
 
-@pytest.mark.soak(but=["ddp-torch-preset:lean-1-0"])
+@pytest.mark.long(but=["ddp-torch-preset:lean-1-0"])
 @pytest.mark.parametrize(
     ("kind", "name", "spec", "lines", "warnings"),
     [
@@ -107,7 +107,7 @@ def train_engine(rank):
     return flat(engine)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_deepspeeds_muon_gets_8_bits_and_stays_nearer_to_plain():
     plain = run(train_engine).results[0]
     lean, four = (run(train_engine, auto=spec) for spec in (LEAN, FOUR_BITS))
@@ -202,7 +202,7 @@ def follow_muon(rank, kind):
     assert tersum.torch.patches() == []
 
 
-@pytest.mark.soak(but=["fsdp1"])
+@pytest.mark.long(but=["fsdp1"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "fsdp1"])
 def test_a_preset_gives_the_bits_of_rules_for_muons_matrices(kind):
     run(follow_muon, kind)

@@ -71,7 +71,7 @@ def one_model_after_another(rank, kind):
     return first, scored, trained(kind, collect)
 
 
-@pytest.mark.soak(but=["ddp"])
+@pytest.mark.long(but=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2", "zero1", "zero2", "zero3"])
 def test_ranks_decide_alike_whenever_each_collects_its_garbage(kind):
     said = same(one_model_after_another, kind, auto=LEAN, tolerance=0.01)
@@ -122,7 +122,7 @@ def generates(rank, kind):
         return getattr(model, "module", model).generate(torch.tensor([[5, 7 + rank]]), **how)
 
 
-@pytest.mark.soak(but=["fsdp2"])
+@pytest.mark.long(but=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2", "zero3"])
 def test_a_model_that_only_generates_gets_delta(kind):
     said = same(generates, kind, auto=LEAN, tolerance=0)
@@ -177,7 +177,7 @@ def sends_in_many_ways(rank):
     return sent
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
     (sent, _), said = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts)
     announced = re.findall(rf"{TAKEN} (?:the weights of )?\w+ of (\w+)", said)

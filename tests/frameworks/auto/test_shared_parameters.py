@@ -5,7 +5,7 @@ import torch
 from engines import engine_of
 from unchanged import TAKEN, Net, batch, flat, same, train, wrapped
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 EXACT = {"environment": {"TERSUM_COMPRESSOR": "none", "TERSUM_TORCH_WEIGHTS": "delta"}}
 ROOMY = {"reduce_bucket_size": 2_000_000}  # DeepSpeed fails once an idle engine's bucket is full.
@@ -42,7 +42,7 @@ def looks_at_gradients(rank):
     return []
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_rank_may_compute_gradients_of_the_bare_module():
     assert TAKEN in same(looks_at_gradients, **EXACT)
 
@@ -71,7 +71,7 @@ def with_early_gradients(rank, stage, calls_engine):
     return flat(trained_engine(Tiled(), stage, calls_engine).module)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("calls_engine", [True, False])
 @pytest.mark.parametrize("stage", [2, 3])
 def test_gradients_of_the_forward_pass_reach_the_exchange(stage, calls_engine):

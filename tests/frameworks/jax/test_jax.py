@@ -92,7 +92,6 @@ def exact_results(me):
     check_dense_average(me.rank, me.size)
 
 
-@pytest.mark.quick
 def test_results_are_exact_in_place_and_through_copies():
     job(exact_results, ranks=3)
 
@@ -139,7 +138,7 @@ def chains(me):
             run_steps(guard(average()), bad).block_until_ready()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_residuals_follow_the_steps_that_optax_keeps():
     job(chains)
 
@@ -164,7 +163,7 @@ def clipping_and_momentum(me):
         run_steps(tj.average_gradients(spec), gradients).block_until_ready()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_clipping_comes_first_and_momentum_is_applied_once():
     job(clipping_and_momentum)
 
@@ -187,7 +186,7 @@ def count_bytes(me):
     return jax.device_get(result)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_two_hosts_send_a_sixth_as_the_variables_say():
     variables = {
         **WAIVER,
@@ -266,7 +265,7 @@ def resumed_run(me, saved):
         train(state, [5])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_resumed_run_gives_the_same_bits_and_other_ranks_get_what_is_owed():
     first = job(first_run)
     job(resumed_run, [run for run, _ in first])
@@ -304,7 +303,7 @@ def failures(me):
     return len(tj.state_dict(average, state)["exchange"]["rank 0 of 2"][""])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_mismatches_and_a_dead_peer_are_named():
     saved_bytes, status = job(failures, may_die=[1])
     assert status == 3 and saved_bytes > noise(0).nbytes
@@ -336,7 +335,7 @@ def meshes(me, port):
     jax.distributed.shutdown()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_mesh_may_span_devices_but_not_processes():
     job(meshes, free_port())
 
@@ -346,7 +345,7 @@ def update_once(gradients):
     return average.update(gradients, average.init(gradients))[0]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("use", "words"),
     [
@@ -369,7 +368,7 @@ def test_wrong_uses_are_refused(use, words):
         use()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_value_without_gradient_may_be_reduced_under_grad():
     def loss(x):
         return x * tj.all_reduce(jax.lax.stop_gradient(x))
@@ -377,7 +376,7 @@ def test_a_value_without_gradient_may_be_reduced_under_grad():
     assert jax.grad(loss)(3.0) == 3.0
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_transformation_serves_two_states_only_without_residuals():
     def alternate(average):
         states = [average.init(None)] * 2
@@ -390,7 +389,7 @@ def test_one_transformation_serves_two_states_only_without_residuals():
         alternate(tj.average_gradients("preset:small"))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_jax_without_the_interface_is_refused():
     code = "import jax._src.effects as e; del e.ordered_effects; import tersum.jax"
     done = subprocess.run([sys.executable, "-B", "-c", code], capture_output=True, text=True)
@@ -404,7 +403,7 @@ def launch(*arguments):
     return done.stdout
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_manual_runs():
     blocks = re.findall(
         r"^```python\n(.*?)^```", (ROOT / "docs/reference/jax.md").read_text(), re.S | re.M
@@ -413,7 +412,7 @@ def test_the_manual_runs():
     launch("-c", "\n".join(blocks))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_example_learns():
     output = launch(ROOT / "examples/jax/digits.py", "--steps", "100")
     assert float(re.search(r"([\d.]+) % of the test digits", output)[1]) > 80

@@ -141,7 +141,7 @@ def check_libraries(me, folder):
     np.testing.assert_equal(resumed.steps([2]), expected)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.skipif(not all(map(find_spec, ["orbax", "flax", "equinox"])), reason="needs them")
 def test_orbax_flax_and_equinox_restore_a_state(tmp_path):
     run_ranks(check_libraries, tmp_path, backend=None)

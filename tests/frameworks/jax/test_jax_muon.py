@@ -54,6 +54,6 @@ def checks(me):
     assert step(third, state)[0] != step(second, state)[0]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_preset_sends_8_bits_for_the_matrices_of_muon_and_a_spec_stays():
     run_ranks(checks, ranks=2, backend=None)

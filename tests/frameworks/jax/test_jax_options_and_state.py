@@ -7,7 +7,7 @@ import pytest
 import tersum
 from rank_processes import run_ranks
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 refused = functools.partial(pytest.raises, tersum.InvalidArgument)
 

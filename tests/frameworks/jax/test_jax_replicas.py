@@ -153,7 +153,7 @@ def checks(me):
     check_loading_on_one_rank(me.rank)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_different_replicas_and_missing_residuals_are_errors_unless_waived():
     run_ranks(checks, backend=None)  # One job has all checks, since JAX starts slowly.
 

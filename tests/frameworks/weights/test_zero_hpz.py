@@ -6,8 +6,6 @@ import torch
 from engines import BF16, ENVIRONMENT, Net, engine_of, train
 from rank_processes import run_ranks
 
-pytestmark = pytest.mark.soak_in_ci
-
 WIDTH, STEPS, PASSES = 256, 3, 2
 
 
@@ -29,8 +27,7 @@ def trained(rank, secondary_ranks):
     return found
 
 
-@pytest.mark.soak(but=["aabb-2"])
-@pytest.mark.quick(only=["aabb-2"])
+@pytest.mark.long(but=["aabb-2"])
 @pytest.mark.parametrize(("hosts", "secondary_ranks"), [("aabb", 2), ("abab", 2)])
 def test_it_gives_the_plain_weights_and_compresses_what_crosses_hosts(hosts, secondary_ranks):
     options = {"hosts": hosts, "backend": "gloo", "environment": ENVIRONMENT}

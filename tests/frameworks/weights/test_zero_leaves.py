@@ -12,8 +12,7 @@ from tersum.torch._weights import advice
 from torch import nn
 
 pytestmark = [
-    pytest.mark.on_gpus,
-    pytest.mark.soak_in_ci,
+    pytest.mark.long(on="gpus"),
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

@@ -8,7 +8,7 @@ from rank_processes import run_ranks
 from tersum.torch._compress import gather_weights
 from tersum.torch._weights import untrained
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 MATRIX, PART = 4 * 5 * 47, 4 * 79  # the bytes of the last weight, and of a third of it with padding
 

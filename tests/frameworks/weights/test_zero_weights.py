@@ -23,8 +23,7 @@ from linked_hosts import link_bytes, run_on_hosts
 from rank_processes import run_ranks
 
 pytestmark = [
-    pytest.mark.soak_in_ci,
-    pytest.mark.one_case_in_ci,
+    pytest.mark.long(variants=True),
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 
@@ -188,7 +187,6 @@ def test_two_hosts(failures, name):
     assert name not in failures, failures[name]
 
 
-@pytest.mark.quick
 def test_ranks_of_a_host_share_its_copy(tmp_path):
     """Three ranks add up in another order than Gloo, so the other life has Tersum's gradients."""
     lives = {n: (sees_the_same_bits, f"{tmp_path}/{n}", n, {}, BF16, "none") for n in (2, 3)}

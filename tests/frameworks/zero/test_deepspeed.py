@@ -36,7 +36,7 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 pytestmark = [
-    pytest.mark.soak,
+    pytest.mark.long,
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 
@@ -329,14 +329,14 @@ def two_ranks(tmp_path_factory):
     shutil.rmtree(folder)
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 @pytest.mark.parametrize("name", cases_of_two_ranks(""))
 def test_two_ranks(two_ranks, name):
     _, failures = two_ranks
     assert name not in failures, failures[name]
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 def test_three_ranks_take_over_the_residuals_of_two(two_ranks):
     folder, _ = two_ranks
     cases = {n: (delivers_what_two_ranks_left, f"{folder}/left {n}", n) for n in (0, 2)}

@@ -22,9 +22,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 pytestmark = [
-    pytest.mark.on_gpus,
-    pytest.mark.soak_in_ci,
-    pytest.mark.one_case_in_ci,
+    pytest.mark.long(on="gpus"),
+    pytest.mark.long(variants=True),
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

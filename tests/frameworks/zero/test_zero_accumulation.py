@@ -25,9 +25,8 @@ from linked_hosts import link_bytes, run_on_hosts
 from tersum.torch._compress import reducer_of
 
 pytestmark = [
-    pytest.mark.on_gpus,
-    pytest.mark.soak_in_ci,
-    pytest.mark.one_case_in_ci,
+    pytest.mark.long(on="gpus"),
+    pytest.mark.long(variants=True),
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 

@@ -54,7 +54,7 @@ def rounds_and_counts_as_deepspeed(stage, zero, config, itemsize, halves):
     assert counters["steps"] == 1
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_three_ranks_round_and_count_as_deepspeed_does():
     check([(rounds_and_counts_as_deepspeed, *row) for row in SETTINGS], ranks=3)
 
@@ -86,7 +86,7 @@ def follows_the_loss_scale(stage):
     torch.testing.assert_close(-train(engine, ZEROS), noise(0), rtol=3e-3, atol=1e-6)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_residuals_follow_clipping_and_loss_scales():
     spikes = (0, PREDIVIDED), (2, FIXED_SCALE), (3, {})
     cases = [(clips_the_residuals_of_a_spike, *row) for row in spikes]
@@ -158,7 +158,7 @@ def leaves_the_gradients_to_deepspeed():
     assert (counters["steps"], counters["dense_bytes"]) == (0, 2 * SIZE * 4)  # its own weights
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_rules_unplanned_gradients_and_refusals():
     cases = [(follows_rules_until_it_is_closed, stage) for stage in (0, 2)]
     cases += [(averages_what_was_not_planned,), (leaves_the_gradients_to_deepspeed,)]

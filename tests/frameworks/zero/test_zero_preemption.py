@@ -4,7 +4,7 @@ import preemption
 import pytest
 from preemption import Job, check
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("kind", ["zero1", "zero2", "zero3"])
@@ -14,7 +14,7 @@ def test_save_checkpoint_in_a_handler_has_the_residuals(tmp_path, kind, trigger)
     assert check(job, tmp_path).has_residuals
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 @pytest.mark.parametrize("entry", ["launcher", "direct"])
 def test_random_moments_of_zero_2(tmp_path_factory, entry):
     for job, fraction in preemption.moments(Job("zero2", entry), 4, seed=2):

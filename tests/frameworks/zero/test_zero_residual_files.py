@@ -129,22 +129,22 @@ def run(function, *arguments, ranks=2):
     return run_ranks(function, *arguments, ranks=ranks, backend="gloo", environment=ENVIRONMENT)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_residuals_are_found_after_a_checkpoint_was_converted_or_moved(tmp_path):
     run(finds_its_files, tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_all_ranks_restart_from_zero_unless_all_files_are_of_this_checkpoint(tmp_path):
     run(drops_what_does_not_belong, tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_stateless_compressor_resumes_at_the_saved_step(tmp_path):
     run(keeps_only_the_step, tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_load_before_compress_is_made_up_for_once_and_in_any_partitioning(tmp_path):
     run(resumes_on_one_rank, tmp_path, run(catches_up, tmp_path)[0], ranks=1)
 
@@ -165,7 +165,7 @@ def saves_around_the_inner_step(_, stage):
         assert_delivers(new, right)
 
 
-@pytest.mark.parametrize("stage", [2, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("stage", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_a_save_in_a_hook_of_the_inner_optimizer_fits_its_weights(stage):
     run(saves_around_the_inner_step, stage)
 

@@ -10,7 +10,7 @@ from engines import ENVIRONMENT, Net, engine_of, train
 from rank_processes import run_ranks
 from tersum.torch import _launcher
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 def differ_and_lower(me):

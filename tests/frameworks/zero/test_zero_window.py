@@ -19,9 +19,8 @@ from tersum.torch._gradients.zero import engine as zero_engine
 from torch import nn
 
 pytestmark = [
-    pytest.mark.on_gpus,
-    pytest.mark.soak_in_ci,
-    pytest.mark.one_case_in_ci,
+    pytest.mark.long(on="gpus"),
+    pytest.mark.long(variants=True),
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 
@@ -196,7 +195,7 @@ def failures(request, device):
     return failures_of(cases, device, backend="gloo", hosts="ab", environment=SMALL_BUCKETS)
 
 
-@pytest.mark.on_gpus_in_ci(only=["*offload*", "*counts*"])
+@pytest.mark.ci(on="gpus", only=["*offload*", "*counts*"])
 @pytest.mark.parametrize("name", CASES)
 def test_two_ranks(failures, name):
     assert name not in failures, failures[name]
@@ -372,13 +371,13 @@ def slow_failures(device):
     return failures_of(WAITING, device, backend="gloo", hosts="ab", environment=variables)
 
 
-@pytest.mark.soak
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.long
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("name", WAITING)
 def test_waiting_payloads_on_two_ranks(slow_failures, name):
     assert name not in slow_failures, slow_failures[name]
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_waiting_payloads_on_two_hosts_of_two_ranks(device):
     assert not failures_of(ON_FOUR, device, backend="gloo", hosts="aabb", environment=SLOW_LINK)

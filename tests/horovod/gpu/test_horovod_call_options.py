@@ -8,7 +8,7 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import rand, run
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 def call(name, x, *arguments, **options):

@@ -7,7 +7,7 @@ from horovod_support import run
 from tersum.horovod import _elastic, _job
 from tersum.horovod.common.exceptions import HostsUpdatedInterrupt
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 def states(rank):

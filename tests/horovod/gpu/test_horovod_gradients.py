@@ -10,7 +10,7 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, flat, init, loss_of, mlp, rand, run, train
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 ELEMENTS = 64 * 64 + 33 * 70 + 5
 
@@ -32,7 +32,7 @@ def here_and_on_the_cpu(rank, options):
     return results
 
 
-@pytest.mark.soak(but=["dense-aa"])
+@pytest.mark.long(but=["dense-aa"])
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
 @pytest.mark.parametrize(
     ("options", "share", "error"),

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from horovod_support import Given, distributed, init, mlp, rand, run, train
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 LARGE = (17 << 20) // 4 + 3  # elements that take two rounds
 
 
@@ -86,7 +86,7 @@ def like_the_cpu(me, stays):
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_inside_one_host_nothing_is_copied_to_the_host(job):
     run(job, like_the_cpu, True, environment={"SIMGPU_DEVICES": "3"}, hosts="aaa")
 
@@ -144,7 +144,7 @@ def in_streams(me):
         assert hvd.synchronize(handles[1]).cpu().tolist() == [step + 1] * 500 + [step + 2] * 500
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_a_call_reads_its_tensor_behind_what_is_in_its_stream(job):
     run(job, in_streams)
 
@@ -174,7 +174,7 @@ def beside_others(me):
     dist.destroy_process_group()
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_calls_in_different_orders_beside_nccl_and_an_exchange(job):
     run(job, beside_others, hosts="aa")
 

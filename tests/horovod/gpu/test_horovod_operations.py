@@ -5,7 +5,7 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import flat, loss_of, mlp, rand, run
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def check(rank, result, expected):

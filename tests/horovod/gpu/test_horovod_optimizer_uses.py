@@ -9,7 +9,7 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, rand, run, train
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 EXACT = hvd.Compression.spec("none")
 

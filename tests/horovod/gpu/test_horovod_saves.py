@@ -111,7 +111,7 @@ def anywhere(rank, seed):
     assert torch.equal(on_a_timer(rank), right)
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in (2, 3, 4))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 3, 4))])
 def test_saves_at_random_places_change_no_bit_and_lose_no_gradient(job, seed):
     run(job, anywhere, seed)
 

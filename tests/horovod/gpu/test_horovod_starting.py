@@ -74,6 +74,6 @@ def programs(rank, folder):
         importlib.import_module("horovod.mxnet")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_command_line_runs_a_script_or_a_module_with_the_alias(job, tmp_path):
     job(programs, tmp_path, ranks=1, backend=None)

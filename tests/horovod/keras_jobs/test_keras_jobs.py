@@ -16,6 +16,8 @@ import pytest
 from loops import loop_suite
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).absolute().parent
 OF_KERAS = "keras_cases.py", "replica_cases.py", "checkpoint_cases.py"
 OF_KERAS += "wrapping_cases.py", "callback_cases.py", "loading_cases.py", "layout_cases.py"
@@ -43,7 +45,7 @@ def assert_cases_pass(*arguments, **options):
     assert status == 0 and len(re.findall(r"\d+ passed", output)) == 2, output
 
 
-@pytest.mark.quick
+@pytest.mark.ci
 def test_fit_and_a_tape_train_like_one_process():
     chosen = "two_ranks_train or different_shapes or by_compile or (once and graph)"
     chosen += " or (forgotten and 1-False) or (rank_0s_file and model.keras)"
@@ -69,7 +71,7 @@ LOOPS = HERE.parents[1] / "loops/keras_loops.py"
 FRONT_ENDS = {"tensorflow": "optimizer,tape", "jax": "optimizer", "torch": "optimizer"}
 
 
-@pytest.mark.quick
+@pytest.mark.ci
 def test_the_loops_of_the_suite_keep_their_residuals():
     status, output = run_job(LOOPS, "loops", FRONT_ENDS["tensorflow"], loop_suite.TOPK)
     assert status == 0, output

@@ -8,7 +8,7 @@ from linked_hosts import linked_hosts
 from namespaces import PYTHON
 from tersum._paths import program
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 ADDRESSES = ["10.9.0.1:29500", "10.9.0.2:29500"]
 

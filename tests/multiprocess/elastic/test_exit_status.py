@@ -15,7 +15,7 @@ LAUNCHERS = {
 }
 
 
-@pytest.mark.soak(but=["one host-elastic-midway-0"])
+@pytest.mark.long(but=["one host-elastic-midway-0"])
 @pytest.mark.parametrize(("when", "status"), [("midway", 0), ("first", 7), ("last", 7)])
 @pytest.mark.parametrize(
     ("launcher", "interface"),

@@ -103,12 +103,12 @@ INSTANTIATE_TEST_SUITE_P(Every, AllReduce,
                                   std::to_string(std::get<0>(test.param));
                          });
 
-MARK_BUT(kRest, "*_3");
+MARK_BUT(kLong, "*_3");
 TEST_P(AllReduce, EqualsTheReferenceForSmallCounts) {
   check(small_cases(ranks()));
 }
 
-MARK_BUT(kRest, "*_3", "*_5");
+MARK_BUT(kLong, "*_3", "*_5");
 TEST_P(AllReduce, EqualsTheReferenceForLargeCounts) {
   check(large_cases(ranks(), std::get<1>(GetParam()) == std::string("direct")));
 }
@@ -134,7 +134,7 @@ Bytes wild_floats(DType dtype, int rank, std::size_t count) {
   return data;
 }
 
-MARK_BUT(kRest, "*_3", "*_5");
+MARK_BUT(kLong, "*_3", "*_5");
 TEST_P(AllReduce, GivesAllRanksTheSameBits) {
   World all = world();
   for (DType dtype : {DType::Float16, DType::BFloat16, DType::Float32, DType::Float64})

@@ -91,7 +91,7 @@ std::string label(const Communicator& c, DType dtype, std::size_t count) {
          std::string(to_string(dtype));
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, ReduceScatterGivesEachRankItsPart) {
   ReducedOnce references;
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
@@ -116,7 +116,7 @@ TEST_P(Collective, ReduceScatterGivesEachRankItsPart) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, AllGatherLaysPartsInRankOrder) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     Bytes whole;
@@ -137,7 +137,7 @@ TEST_P(Collective, AllGatherLaysPartsInRankOrder) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, AllGatherVTakesAnyCounts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     std::vector<std::size_t> per_rank(size());
@@ -156,7 +156,7 @@ TEST_P(Collective, AllGatherVTakesAnyCounts) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, BroadcastCopiesEveryRoot) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     for (int root = 0; root<ranks(); root += count> 1000 ? 3 : 1) {
@@ -169,7 +169,7 @@ TEST_P(Collective, BroadcastCopiesEveryRoot) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, ReduceGivesTheRootTheResult) {
   ReducedOnce references;
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
@@ -196,7 +196,7 @@ TEST_P(Collective, ReduceGivesTheRootTheResult) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, AllToAllTransposesParts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     Bytes own, expected;
@@ -211,7 +211,7 @@ TEST_P(Collective, AllToAllTransposesParts) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, AllToAllVTakesAnyCounts) {
   everywhere([&](Communicator& c, DType dtype, std::size_t count) {
     // From a to b: nothing for some pairs.
@@ -234,7 +234,7 @@ TEST_P(Collective, AllToAllVTakesAnyCounts) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, NobodyLeavesABarrierBeforeAllHaveCome) {
   World world = make_world(ranks());
   std::atomic<int> came{0};
@@ -247,7 +247,7 @@ TEST_P(Collective, NobodyLeavesABarrierBeforeAllHaveCome) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, ManyOperationsOfOneCommunicatorAreInFlightAtOnce) {
   constexpr int kCalls = 60;
   World world = make_world(ranks());
@@ -279,7 +279,7 @@ TEST_P(Collective, ManyOperationsOfOneCommunicatorAreInFlightAtOnce) {
   });
 }
 
-MARK_BUT(kRest, "3Ranks", "4Ranks");
+MARK_BUT(kLong, "3Ranks", "4Ranks");
 TEST_P(Collective, SentBytesCountWhatGoesToOthers) {
   World world = make_world(ranks());
   each_rank(ranks(), [&](int rank) {

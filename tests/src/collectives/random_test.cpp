@@ -27,7 +27,7 @@ class HostMemory final : public TensorMemory {
   std::unique_ptr<std::byte[]> memory_ = std::make_unique_for_overwrite<std::byte[]>(kCapacity);
 };
 
-MARK(kRest);
+MARK(kLong);
 TEST(RandomCollectives, GiveTheSameOnAllRanks) {
   for (std::uint64_t number = 0; number < 8; ++number) {
     SCOPED_TRACE("case " + std::to_string(number));

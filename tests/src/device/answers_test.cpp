@@ -23,7 +23,7 @@ struct WeightsOnGpu {
 struct PinnedCopies : WeightsOnGpu<DeltaPlace::Pinned> {};
 struct CopiesOnGpu : WeightsOnGpu<DeltaPlace::Device> {};
 using PlacesOfCopies = ::testing::Types<PinnedCopies, CopiesOnGpu>;
-MARK_SUITE(kSoak, "Device/DeltaAnswers/*");
+MARK_SUITE(kLong, "Device/DeltaAnswers/*");
 INSTANTIATE_TYPED_TEST_SUITE_P(Device, DeltaAnswers, PlacesOfCopies);
 
 }  // namespace tersum::test

@@ -193,7 +193,7 @@ class RankOfHost {
   const std::size_t place_ = static_cast<std::size_t>(rank_);
 };
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceByHostRank, Runs) {
   const std::string given = role();
   if (given.empty()) GTEST_SKIP() << "a rank of the tests below";

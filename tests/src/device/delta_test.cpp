@@ -79,7 +79,7 @@ TEST_F(DeviceDelta, SendsAtMostATenthMoreThanTheCoderForCpus) {
 
 class DeviceDeltaOnHosts : public DeviceDelta, public ::testing::WithParamInterface<std::string> {};
 
-MARK_BUT(kSoak, "abcdefghijklmnop", "aabbcc");
+MARK_BUT(kLong, "abcdefghijklmnop", "aabbcc");
 TEST_P(DeviceDeltaOnHosts, KeepsEveryBitFromNoChangeToAll) {
   constexpr std::size_t kBytes = 9002;  // The parts lie at every even offset from 16 bytes.
   for (const DeltaPlace place : {DeltaPlace::Pinned, DeltaPlace::Device}) {

@@ -53,12 +53,12 @@ TEST_F(DeviceDeltaTurns, TheNextModuleLeavesBeforeTheLastChunkOfThisOneArrives) 
   gather_two_modules("aab", delta::Round::kSlots + 1, short_rounds());
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceDeltaTurns, SoItDoesOnTwoHostsOfFourGpusWithMoreThan64MiBForEach) {
   gather_two_modules("aaaabbbb", 33, quiet());
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceDeltaTurns, CallsOfAllSizesKeepTheirBitsWhereverTheRingWraps) {
   for (const std::string hosts : {"aab", "ab"}) {
     GpuJob job(hosts, DeltaPlace::Pinned, 1);

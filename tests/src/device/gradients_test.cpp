@@ -78,7 +78,7 @@ std::vector<GradientCase> gradient_cases() {
   return all;
 }
 
-MARK_BUT(kSoak, "*_fp32_3", "qint*", "lean*");
+MARK_BUT(kLong, "*_fp32_3", "qint*", "lean*");
 TEST_P(DeviceGradientMethods, GivesTheBitsOfTheHost) {
   const auto& [spec, dtype, ranks, one_host] = GetParam();
   if (one_host && ranks > std::max(gpus(), 1))
@@ -299,7 +299,7 @@ TEST_P(DeviceGradients, ARankThatRollsBackEndsTheStepOfAll) {
 
 /// When so many streams wait that the next one's caller has to, the gradient leaves ahead of its
 /// bucket.
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceGradientWaits, ACallerThatBlocksGetsItsGradientBeforeTheBucketIsFull) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const Model model = on_device({gradient("first", 100), gradient("second", 100)});  // one bucket
@@ -319,7 +319,7 @@ TEST(DeviceGradientWaits, ACallerThatBlocksGetsItsGradientBeforeTheBucketIsFull)
   EXPECT_EQ(tensors.read(stream), inputs);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceGradientMemory, ExchangesThatComeAndGoAndRollBackLeaveNoneTaken) {
   if (gpus() < 2) GTEST_SKIP() << "needs two GPUs that map each other's memory";
   constexpr std::size_t kAllowed = std::size_t{64} << 20;  // of the driver's own

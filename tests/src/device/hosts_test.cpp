@@ -49,7 +49,7 @@ class BetweenHosts : public testing::TestWithParam<const char*> {
 
 INSTANTIATE_TEST_SUITE_P(Hosts, BetweenHosts, testing::Values("ab", "abc", "aab", "aabb"));
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, AllReduceComesInTheOrderOfTheStream) {
   on_each_gpu(world_, [&](int rank, Communicator& communicator, gpu::StreamView stream) {
     for (const std::size_t count : kCounts) {
@@ -64,7 +64,7 @@ TEST_P(BetweenHosts, AllReduceComesInTheOrderOfTheStream) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, ManyCallsInPlaceFollowEachOtherWithoutTheHostWaiting) {
   constexpr std::size_t kCount = 1'000'003;
   constexpr int kCalls = 12;
@@ -85,7 +85,7 @@ TEST_P(BetweenHosts, ManyCallsInPlaceFollowEachOtherWithoutTheHostWaiting) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, AveragesAndScalesAreThoseOfAllRanks) {
   on_each_gpu(world_, [&](int rank, Communicator& communicator, gpu::StreamView stream) {
     for (const std::size_t count : {std::size_t{100}, std::size_t{1'000'000}}) {
@@ -132,7 +132,7 @@ std::vector<float> encoded(DType dtype, const std::vector<Value>& values) {
   return pairs;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, SumsOfSixteenBitFloatsAreRoundedOnce) {
   on_each_gpu(world_, [&](int rank, Communicator& communicator, gpu::StreamView stream) {
     for (const DType dtype : {DType::Float16, DType::BFloat16}) {
@@ -165,7 +165,7 @@ TEST_P(BetweenHosts, SumsOfSixteenBitFloatsAreRoundedOnce) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, AllRanksGetTheSameBits) {
   constexpr std::size_t kCount = 2'000'003;
   std::vector<std::vector<float>> results(static_cast<std::size_t>(ranks_));
@@ -181,21 +181,21 @@ TEST_P(BetweenHosts, AllRanksGetTheSameBits) {
   for (const auto& result : results) EXPECT_EQ(result, results.front());
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, OtherReductionsWork) {
   on_each_gpu(world_, [&](int, Communicator& communicator, gpu::StreamView stream) {
     check_reductions(communicator, stream);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, DataMovesAsInHostMemory) {
   on_each_gpu(world_, [&](int, Communicator& communicator, gpu::StreamView stream) {
     check_moves(communicator, stream);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, RanksHaveCountsOfTheirOwn) {
   on_each_gpu(world_, [&](int, Communicator& communicator, gpu::StreamView stream) {
     check_uneven_gather(communicator, stream);
@@ -204,28 +204,28 @@ TEST_P(BetweenHosts, RanksHaveCountsOfTheirOwn) {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, ABarrierHoldsAllStreamsUntilTheLastHasCome) {
   on_each_gpu(world_, [&](int rank, Communicator&, gpu::StreamView stream) {
     check_barrier(world_, rank, stream);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, GroupsThatComeAndGoLeaveNoMemoryTaken) {
   on_each_gpu(world_, [&](int, Communicator& communicator, gpu::StreamView stream) {
     check_that_groups_leave_nothing(communicator, stream, false);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, SendsMeetReceivesAlsoWhenAllSendFirst) {
   on_each_gpu(world_, [&](int, Communicator& communicator, gpu::StreamView stream) {
     check_ring(communicator, stream);
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(BetweenHosts, CallbacksComeWithoutAnybodyWaiting) {
   on_each_gpu(world_, [&](int rank, Communicator& communicator, gpu::StreamView stream) {
     check_callback(rank, communicator, stream);

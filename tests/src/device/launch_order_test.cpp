@@ -17,7 +17,7 @@
 #include "src/collectives/collectives.hpp"
 #include "src/support.hpp"
 
-MARK_FILE(kSoak);
+MARK_FILE(kLong);
 
 namespace tersum::test {
 namespace {

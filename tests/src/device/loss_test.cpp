@@ -48,7 +48,7 @@ void train_until_loss(int signal) {
   EXPECT_EQ(tensors.read(stream), inputs);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceLossRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   train_until_loss(role() == "killed" ? SIGKILL : SIGSTOP);

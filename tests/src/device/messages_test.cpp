@@ -124,7 +124,7 @@ void make_groups(Communicator& communicator, gpu::StreamView stream) {
   meet();
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceMessagesRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -155,17 +155,17 @@ class DeviceMessages : public testing::TestWithParam<const char*> {
 
 INSTANTIATE_TEST_SUITE_P(Hosts, DeviceMessages, testing::Values("aa", "ab", "abc"));
 
-MARK_BUT(kSoak, "0");
+MARK_BUT(kLong, "0");
 TEST_P(DeviceMessages, CanBeTheFirstCalls) {
   run("messages first");
 }
 
-MARK_BUT(kSoak, "0");
+MARK_BUT(kLong, "0");
 TEST_P(DeviceMessages, WaitForNoCollectives) {
   run("collectives first");
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceGroups, SixteenOfTwoRanksTakeAGibibyteAtMost) {
   if (!gpu::has_device()) GTEST_SKIP() << "no GPU here";
   Job job("aa", "groups");

@@ -103,7 +103,7 @@ void listen_to_a_stream_of_another_gpu() {
   EXPECT_EQ(has_context, 0);
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(PeerAccessRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   std::string work;

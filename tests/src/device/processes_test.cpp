@@ -54,7 +54,7 @@ void survive(Communicator& communicator, gpu::StreamView stream, int signal) {
   EXPECT_EQ(other.read(stream), values_of(7, 1000));
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceProcessesRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -94,7 +94,7 @@ TEST_P(DeviceProcesses, CollectivesWork) {
     EXPECT_EQ(job.status_of(rank), 0) << rank;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(DeviceProcesses, CollectivesWorkWithUcxOnDeviceMemory) {
   const auto transports = transport::ucx_transports();
   if (std::none_of(transports.begin(), transports.end(),
@@ -105,14 +105,14 @@ TEST_P(DeviceProcesses, CollectivesWorkWithUcxOnDeviceMemory) {
     EXPECT_EQ(job.status_of(rank), 0) << rank;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(DeviceProcesses, AKilledRankIsNamedAndTheOthersGoOn) {
   Job job(GetParam(), "killed");
   for (std::size_t rank = 0; rank < std::string(GetParam()).size(); ++rank)
     EXPECT_EQ(job.status_of(rank), rank == 1 ? -SIGKILL : 0) << rank;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_P(DeviceProcesses, AStoppedRankIsNamedAndTheOthersGoOn) {
   Job job(GetParam(), "stopped");
   for (std::size_t rank = 0; rank < std::string(GetParam()).size(); ++rank)

@@ -17,7 +17,7 @@
 namespace tersum::test {
 namespace {
 
-MARK(kSoak);
+MARK(kLong);
 TEST(HeldStreams, LeaveQueuesToTheWorksThatTheyWaitFor) {
   EXPECT_EQ(runtime::most_held_streams(nullptr), 1u);
   EXPECT_EQ(runtime::most_held_streams("1"), 0u);
@@ -100,7 +100,7 @@ std::vector<Tensors> train_ahead(Communicator& communicator, const Model& model,
   return results;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceQueuesRank, Runs) {
   if (role().empty()) GTEST_SKIP() << "a rank of the tests below";
   Communicator communicator = Communicator::connect();
@@ -154,7 +154,7 @@ INSTANTIATE_TEST_SUITE_P(Few, DeviceQueues,
                                          QueueCase{"aa", "2"}, QueueCase{"aa", "12"},
                                          QueueCase{"abab", ""}, QueueCase{"abab", "1"}));
 
-MARK_BUT(kSoak, "0");
+MARK_BUT(kLong, "0");
 TEST_P(DeviceQueues, WorksEndWithCopiesBehindAWait) {
   if (gpus() == 0) GTEST_SKIP() << "no GPU here";
   const std::string hosts = GetParam().hosts;

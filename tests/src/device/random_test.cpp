@@ -12,7 +12,7 @@
 #include "src/device_gradients_support.hpp"
 #include "src/exchange_random.hpp"
 
-MARK_FILE(kSoak);
+MARK_FILE(kLong);
 
 namespace tersum::test {
 namespace {

@@ -47,7 +47,7 @@ std::vector<Tensors> train_with_skips(Communicator& communicator, const Model& m
   return results;
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceSkipRank, Runs) {
   const std::string given = role();
   if (given.empty()) GTEST_SKIP() << "a rank of the tests below";

@@ -187,7 +187,7 @@ TEST_P(DeviceSpecs, KeepTheGradientOnTheGpuAndTakeTurnsWithTheCpu) {
   });
 }
 
-MARK_BUT(kSoak, "lean", "randomk", "acpsgd");
+MARK_BUT(kLong, "lean", "randomk", "acpsgd");
 TEST_P(DeviceSpecs, HaveTheBitsOfTheCpuInsideOneHostAndWithOwners) {
   if (gpus() < 2) GTEST_SKIP() << "ranks that wait for each other need a GPU each";
   for (const bool has_owners : {false, true}) {

@@ -199,7 +199,7 @@ void run_two_ranks() {
   });
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST(DeviceThreeStepsRank, Runs) {
   const std::string what = role();
   if (what.empty()) GTEST_SKIP() << "a rank of the tests below";
@@ -230,12 +230,12 @@ class DeviceThreeSteps : public testing::Test {
   }
 };
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceThreeSteps, AllMethodsExchangeWhatHostsHaveTogether) {
   run("abab", "methods");
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceThreeSteps, OneProcessWithSeveralGpus) {
   run("ab", "threads");
 }
@@ -244,7 +244,7 @@ TEST_F(DeviceThreeSteps, ThreeHosts) {
   run("abcabc", "three hosts");
 }
 
-MARK(kSoak);
+MARK(kLong);
 TEST_F(DeviceThreeSteps, IntegersBytesAndFailures) {
   run("abab", "the rest");
 }

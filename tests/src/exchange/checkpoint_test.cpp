@@ -19,7 +19,7 @@ class Checkpoint : public ::testing::TestWithParam<std::string> {};
 INSTANTIATE_TEST_SUITE_P(Of, Checkpoint, ::testing::ValuesIn(registered_specs()),
                          [](const auto& test) { return spec_name(test.param); });
 
-MARK_ONLY(kRest, "*_momentum_0_9");
+MARK_ONLY(kLong, "*_momentum_0_9");
 TEST_P(Checkpoint, GoesOnWithTheSameBitsInAnotherJob) {
   const Model model = odd_model();
   const ExchangeOptions options = compressing(GetParam());
@@ -82,7 +82,7 @@ void refused(Alone& alone, const Bytes& bytes, const std::string& word) {
   EXPECT_EQ(alone.exchange.save(), before);
 }
 
-MARK(kRest);
+MARK(kLong);
 TEST_P(Checkpoint, KeepsItsStatesWhenNamesGainOrLoseWrappers) {
   const auto named = [](const std::string& first, const std::string& block) {
     Model model = odd_model();

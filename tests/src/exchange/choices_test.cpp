@@ -101,7 +101,7 @@ class Choices : public ::testing::TestWithParam<std::string> {};
 INSTANTIATE_TEST_SUITE_P(With, Choices, ::testing::ValuesIn(registered_specs()),
                          [](const auto& test) { return spec_name(test.param); });
 
-MARK_ONLY(kRest, "*_ef*");
+MARK_ONLY(kLong, "*_ef*");
 TEST_P(Choices, ResultsInPlaceAreTheSame) {
   for (const DType dtype : {DType::Float32, DType::BFloat16}) {
     const Model model = odd_model(dtype);
@@ -114,7 +114,7 @@ TEST_P(Choices, ResultsInPlaceAreTheSame) {
 }
 
 /// Where one rank's gradient overflows, all see it, and nothing of that step is remembered.
-MARK_ONLY(kRest, "*_ef*");
+MARK_ONLY(kLong, "*_ef*");
 TEST_P(Choices, AStepThatOverflowsLeavesNoTrace) {
   const Model model = odd_model();
   const ExchangeOptions options = compressing(GetParam());
@@ -142,7 +142,7 @@ TEST_P(Choices, AStepThatOverflowsLeavesNoTrace) {
 }
 
 /// A reduce-scatter: each rank has a gradient that it alone gets.
-MARK_ONLY(kRest, "*_ef*");
+MARK_ONLY(kLong, "*_ef*");
 TEST_P(Choices, AnOwnerAloneGetsTheResult) {
   const std::string spec = GetParam();
   for (const DType dtype : {DType::Float32, DType::BFloat16}) {

@@ -49,7 +49,7 @@ INSTANTIATE_TEST_SUITE_P(With, CompressedExchange,
                                   std::to_string(std::get<1>(test.param));
                          });
 
-MARK_BUT(kRest, "*_3");
+MARK_BUT(kLong, "*_3");
 TEST_P(CompressedExchange, EqualsTheSerialReferenceOnAllRanks) {
   const Model model = odd_model();
   World world = make_world(ranks());
@@ -57,7 +57,7 @@ TEST_P(CompressedExchange, EqualsTheSerialReferenceOnAllRanks) {
   expect_reference(results, spec(), model, ranks(), 4, 42);
 }
 
-MARK_ONLY(kRest, "*_ef*", "*_1", "*_2", "*_4");
+MARK_ONLY(kLong, "*_ef*", "*_1", "*_2", "*_4");
 TEST_P(CompressedExchange, ConvertsSixteenBitGradients) {
   World world = make_world(ranks());
   for (DType dtype : {DType::Float16, DType::BFloat16}) {
@@ -229,7 +229,7 @@ TEST(CompressedExchange, SendsFewerBytes) {
 }
 
 // The payload of a tenth of the elements, sent to 39 ranks, is five times the gradient.
-MARK(kRest);
+MARK(kLong);
 TEST(CompressedExchange, NeverSendsMoreThanADenseExchange) {
   const Model model{gradient("weights", 20000), gradient("biases", 3000)};
   for (const int ranks : {2, 3, 7, 16, 40}) {

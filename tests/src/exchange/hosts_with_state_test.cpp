@@ -70,7 +70,7 @@ double sent_by_the_first_host(World& world, const std::string& spec) {
   return static_cast<double>(sent);
 }
 
-MARK(kRest);
+MARK(kLong);
 TEST(HostsAsWorkers, SendOneCopyWithEveryMethodThatCountsNoRanks) {
   World single = make_hosts("ab");
   World nested = make_hosts("aaaabbbb");

@@ -7,7 +7,7 @@
 #include "harness/marks.hpp"
 #include "src/exchange_random.hpp"
 
-MARK_FILE(kRest);
+MARK_FILE(kLong);
 
 namespace tersum::test {
 namespace {

@@ -207,7 +207,7 @@ class Rollback : public ::testing::TestWithParam<std::string> {};
 INSTANTIATE_TEST_SUITE_P(With, Rollback, ::testing::ValuesIn(registered_specs()),
                          [](const auto& test) { return spec_name(test.param); });
 
-MARK_ONLY(kRest, "*_momentum_0_9");
+MARK_ONLY(kLong, "*_momentum_0_9");
 TEST_P(Rollback, MakesTheStepAsIfItHadNeverBeen) {
   const Model model = odd_model();
   constexpr int kRanks = 3;

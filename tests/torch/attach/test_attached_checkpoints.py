@@ -17,7 +17,7 @@ from tersum.torch._sync import own
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 RESIDUALS, STATELESS = {"compressor": "topk:ratio=0.1+ef"}, {"compressor": "preset:lean"}
 DENSE, SYNC = {"compressor": "none"}, {"sync": "local:steps=4"}

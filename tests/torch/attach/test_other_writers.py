@@ -71,7 +71,7 @@ if rank == 1:
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_rank_0_stays_for_a_write_in_the_last_line_of_another_rank(tmp_path):
     (script := tmp_path / "script.py").write_text(LAST_LINE)
     common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}

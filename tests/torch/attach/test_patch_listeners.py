@@ -140,7 +140,7 @@ def clip_and_skip(_):
     assert (found, weight.tolist(), scaler.get_scale()) == ([False, False, True], [-1, -1], 2)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_listeners_change_the_clipping_while_they_live_and_can_fake_an_overflow():
     run_ranks(clip_and_skip, ranks=1, backend=None)
 
@@ -183,7 +183,7 @@ def step_without_compression(me, is_launched):
     return warned
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_warning_follows_a_step_unless_the_program_has_failed_or_is_launched():
     for is_launched in False, True:
         warned = run_ranks(step_without_compression, is_launched, backend="gloo")

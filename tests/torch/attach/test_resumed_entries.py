@@ -92,7 +92,7 @@ def both(function, *arguments):
     ]
 
 
-@pytest.mark.soak(but=["habits1-places1"])
+@pytest.mark.long(but=["habits1-places1"])
 @pytest.mark.parametrize(
     ("habits", "places"),
     [

@@ -7,7 +7,7 @@ from tersum.torch._attach.policy import Options
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 def train_twice(rank):

@@ -44,7 +44,6 @@ def train(rank, method, save_to=None, load_from=None, format=FORMAT):
     return model.module.weight.detach() - start
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("format", range(1, FORMAT + 1))
 def test_it_goes_on_as_the_run_that_saved_it(method, format):

@@ -130,7 +130,7 @@ def train_parts(me):
         parts.statistics()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @with_fully_shard
 def test_trained_parts_get_their_own_optimizers_and_rules_and_only_bytes_add_up():
     run_ranks(train_parts, backend="gloo")
@@ -174,7 +174,7 @@ def refuse(me):
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_model_that_cannot_be_set_up_is_refused_with_its_reason():
     run_ranks(refuse, backend="gloo")
 
@@ -213,7 +213,7 @@ def take_over(me):
     assert gatherer_of(model).weights == "qint:bits=8"
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @with_fully_shard
 def test_the_weights_of_another_model_are_taken_over_once():
     run_ranks(take_over, backend="gloo")
@@ -263,7 +263,7 @@ def start_late(me):
     assert (calls, model.module.count) == ([[2 + me.rank, 1]], me.rank)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_model_starts_once_in_the_backward_pass_that_reduces_its_gradients():
     run_ranks(start_late, backend="gloo")
 
@@ -281,6 +281,6 @@ def warn_of_rules(_):
             assert warning.call_count == (not is_applied), warning.call_args_list
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_rule_for_a_part_is_either_applied_or_warned_of():
     run_ranks(warn_of_rules, backend="gloo")

@@ -52,7 +52,7 @@ def in_all_ways(rank):
             dist.barrier()
 
 
-@pytest.mark.parametrize("backend", ["gloo", pytest.param("tersum", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("backend", ["gloo", pytest.param("tersum", marks=pytest.mark.long)])
 def test_rank_0_writes_the_average_of_its_step_and_the_model_stays(backend):
     run(in_all_ways, backend=backend)
 

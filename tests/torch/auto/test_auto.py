@@ -19,7 +19,7 @@ from tersum.torch._attach.estimates.choices import Choices, Facts, best_of, offe
 from tersum.torch._attach.sizes import GradientSizes, WeightSizes
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 PLAIN, LEAN, SLOW = PROGRAMS / "plain.py", "preset:lean", "100mbit"
 LOSSLESS = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=none"
@@ -67,7 +67,7 @@ def test_without_the_variable_pytorch_loads_one_module_that_needs_no_library(wit
     assert python("-c", program, PYTHONPATH=without_library).communicate()[0] == "tersum_auto\n"
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_process_without_peers_does_not_load_tersum():
     program = """if True:
         import os, sys, torch, torch.distributed as dist
@@ -80,7 +80,7 @@ def test_a_process_without_peers_does_not_load_tersum():
     assert re.sub(r"\[Gloo\].*\n", "", output) == "False False\n"  # Older releases print that.
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_broken_install_ends_the_job_and_both_ranks_say_why(tmp_path, without_library):
     auto = {"TERSUM_AUTO": LEAN}
     ranks = two_ranks(tmp_path, auto, {**auto, "PYTHONPATH": without_library})
@@ -94,13 +94,13 @@ def test_a_worker_without_the_variable_is_named_before_the_first_step(tmp_path):
     assert status and "step 0" not in output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ranks_with_different_specs_name_the_variable(tmp_path):
     for output, status in two_ranks(tmp_path, {"TERSUM_AUTO": LEAN}, {"TERSUM_AUTO": "none"}):
         assert status and "set it alike on all hosts" in output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_child_process_is_not_warned_of_the_compressor_that_it_has_inherited(tmp_path):
     program = tmp_path / "parent.py"
     program.write_text(
@@ -124,7 +124,7 @@ def test_the_programs_own_call_gets_the_spec_as_its_default(tmp_path):
     assert result.output.count("to the program, which has set it up itself") == 1
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_driver_of_ray_hears_that_workers_do_not_inherit_the_variable(tmp_path):
     (tmp_path / "ray/train").mkdir(parents=True)
     (tmp_path / "ray/train/torch.py").write_text("import torch\nclass TorchTrainer: fit = repr")
@@ -149,7 +149,7 @@ def test_a_bad_spec_is_an_error_before_the_first_step(train, capsys, kind, spec)
     assert "step 0" not in capsys.readouterr().out
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.everyday(only=["ddp-ab", "fsdp2-aabb"])
 @pytest.mark.parametrize(("kind", "hosts"), [("ddp", "ab"), ("fsdp1", "ab"), ("fsdp2", "aabb")])
 def test_the_named_variables_repeat_the_run_under_the_launcher(train, kind, hosts):
@@ -169,7 +169,7 @@ def test_with_none_nothing_is_lossy(train, kind):
     assert result.hashes == train(kind, plain=True).hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_users_variables_win(train):
     output = train("fsdp2", auto=LEAN, emulate=SLOW, compressor="bf16", torch_weights="none").output
     assert chosen(output) == dict(
@@ -179,7 +179,7 @@ def test_the_users_variables_win(train):
     assert "with sync local" in train("ddp", auto=LEAN, torch_sync="local:steps=2").output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_shards_inside_hosts_get_no_delta(train):
     output = train("hsdp", hosts="aabb", auto=LEAN, emulate=SLOW).output
     assert chosen(output) == dict(compressor=LEAN, torch_weights="none", torch_accumulation="none")
@@ -208,7 +208,7 @@ def test_a_hook_that_may_send_less_than_tersum_is_kept(train):
     assert result.hashes == train("ddp", "--hook", "powersgd", plain=True).hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_teacher_sends_its_weights_once(train):
     output = train("fsdp2", "--teacher", auto=LEAN, emulate=SLOW).output
     assert re.search("takes over the weights of .* with delta", output)
@@ -222,7 +222,7 @@ def test_a_job_that_averages_by_itself_hears_of_it_in_its_first_steps(train, kin
     assert output.index("this job is not compressed") < output.index("step 2")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_an_optimizer_that_is_older_than_the_process_group_resumes(train):
     job = functools.partial(train, "ddp", emulate=SLOW)
     for preset in LEAN, "preset:small":
@@ -290,7 +290,7 @@ def _with_little_host_memory(folder):
     return program
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_host_without_room_rules_delta_out_for_all(tmp_path):
     program = _with_little_host_memory(tmp_path)
     output = launch(program, tmp_path, "fsdp2", auto=LEAN, emulate=SLOW).output

@@ -19,7 +19,7 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 LOSSY = 0.01  # Three steps with 4 bits move no weight further from the plain one.
 
@@ -145,14 +145,14 @@ def compiled(rank, kind, form, backend=None):
     return flat(model), torch.tensor(graphs)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("form", ["inside", "outside", "step"])
 def test_a_takeover_compiles_the_graphs_of_the_plain_job(kind, form):
     assert TAKEN in same(compiled, kind, form, auto=LEAN, tolerance=LOSSY)
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_model_trains_with_inductor(kind, tmp_path_factory):
     cache = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.getbasetemp() / "inductor")}
@@ -231,7 +231,7 @@ def with_a_late_rank(rank):
     train(model)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_late_rank_is_waited_for():
     assert TAKEN in run(with_a_late_rank, auto=LEAN).said
 
@@ -310,6 +310,6 @@ def moves_its_model_after_loading(rank):
     return train(model, optimizer=optimizer)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_model_can_be_moved_between_loading_and_training():
     assert TAKEN in same(moves_its_model_after_loading, auto=LEAN, tolerance=LOSSY)

@@ -30,7 +30,7 @@ from unchanged import (
     wrapped,
 )
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 NEEDS_FSDP2 = pytest.mark.skipif(
     not hasattr(fsdp.FSDPModule, "set_custom_reduce_scatter"), reason="no custom collectives"
@@ -172,7 +172,7 @@ def compiled(rank, reducer, fullgraph):
     return train(torch.compile(wrapped("ddp"), backend="eager", fullgraph=fullgraph))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("reducer", "fullgraph", "words"),
     [(True, False, TAKEN), ("python_reducer", True, "DDP's buckets")],
@@ -242,7 +242,7 @@ def with_head_outside(rank):
     return flat(model)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_decision_between_the_passes_keeps_what_fsdp_has_unsharded():
     assert "WEIGHTS=delta" in same(with_head_outside, hosts="abab")
 
@@ -377,7 +377,7 @@ def behind_firewalls(walled):
     return start
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "spec", "hosts", "walled", "words"),
     [

@@ -16,7 +16,7 @@ from places import PROGRAMS
 from rank_processes import preload
 from tersum.torch._attach.estimates.memory import _OF_GPU
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN, RESIDUALS, SLOW, MIB = "preset:lean", "preset:small", "20mbit", 1 << 20
 LEFT_ALONE = "alone and uncompressed, because"
@@ -56,14 +56,14 @@ def mib_for(output, words="would need"):
     return math.ceil(1e6 * needed / _OF_GPU / MIB)
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_on_one_host_the_trial_decides(train):
     """The simulated kernels of a compressor are far slower than the copies of simnccl."""
     output = train("ddp", "--steps", 1, hosts="aa", auto=LEAN, nvlink=0).output
     assert LEFT_ALONE in output and re.search(r"Tersum took \d{3,} % of simnccl's time", output)
 
 
-@pytest.mark.on_gpus_in_ci(only=["fsdp2"])
+@pytest.mark.ci(on="gpus", only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])
 def test_a_small_share_is_on_the_gpu_from_the_start_unless_the_user_pins_it(train, kind):
     job = functools.partial(train, kind, "--steps", 2, hosts="ab", auto=LEAN, emulate=SLOW)
@@ -95,7 +95,7 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
     assert chosen_in(followed.output) == [LEAN, "delta:share=gpu", "none"]
 
 
-@pytest.mark.on_gpus_in_ci(only=["fsdp2"])
+@pytest.mark.ci(on="gpus", only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2", "zero2", "zero3"])
 def test_weights_are_taken_over_alone_if_only_they_fit(train, kind):
     mib = 190 if kind == "fsdp2" else 110  # Its gradients need more room than those of the others.
@@ -119,7 +119,7 @@ def test_a_zero3_engine_without_an_optimizer_gets_delta_in_its_second_pass(train
     assert float(re.search(r" sent .*\((\S+) %\)", result.output)[1]) < 40  # one of three
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     """Adam will need 12 bytes for each parameter, and delta needs 2."""
     net = runpy.run_path(str(PROGRAMS / "small_gpt.py"))["SmallGpt"](128)
@@ -153,7 +153,7 @@ BUSY = """if True:
 """
 
 
-@pytest.mark.on_gpus_in_ci(only=["current_stream"])
+@pytest.mark.ci(on="gpus", only=["current_stream"])
 @pytest.mark.parametrize(
     ("stream", "seconds", "words"),
     [
@@ -170,7 +170,7 @@ def test_the_trial_waits_for_the_programs_own_work(train, stream, seconds, words
     assert words in job(prelude=prelude).output
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_memory_in_pytorchs_cache_counts_as_free(train):
     prelude = """if True:
         import torch
@@ -188,7 +188,7 @@ def test_memory_in_pytorchs_cache_counts_as_free(train):
     assert chosen_in(job(prelude=prelude, mib=400).output)[0] == LEAN
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_residuals_count_but_what_the_user_sets_is_kept(train):
     job = functools.partial(train, "ddp", "--steps", 1, hosts="ab", emulate=SLOW, mib=288)
     assert chosen_in(job(auto=LEAN).output) == [LEAN]
@@ -197,7 +197,7 @@ def test_residuals_count_but_what_the_user_sets_is_kept(train):
     assert chosen_in(output) == [RESIDUALS] and "kept your TERSUM_COMPRESSOR" in output
 
 
-@pytest.mark.on_gpus_in_ci(only=["ddp-ab-None"])
+@pytest.mark.ci(on="gpus", only=["ddp-ab-None"])
 @pytest.mark.parametrize(
     ("kind", "hosts", "accumulation"),
     [
@@ -227,7 +227,7 @@ def test_a_job_whose_tenth_step_fills_its_gpus_to_95_percent_still_runs(
     assert max(used[:9]) < 0.15 * mib * MIB and used[9] > 0.95 * mib * MIB
 
 
-@pytest.mark.on_gpus_in_ci(only=["ddp"])
+@pytest.mark.ci(on="gpus", only=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "fsdp1", "zero1"])
 def test_ranks_may_have_different_numbers_of_micro_batches(train, kind):
     job = functools.partial(train, kind, "--uneven", hosts="aabb", emulate=SLOW)

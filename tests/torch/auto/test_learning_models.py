@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from unchanged import LEAN, LEFT, Net, batch, flat, run, same, wrapped
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 SIZE = 4 * sum(parameter.numel() for parameter in Net().parameters())
 
@@ -93,7 +93,7 @@ def scores_around_a_release(rank):
     return sent_by(model) - before
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_model_whose_all_gathers_are_closed_is_decided_anew():
     results, said = run(scores_around_a_release, auto=LEAN)
     assert max(results) < SIZE / 20 and said.count("takes over the weights of") == 2
@@ -112,6 +112,6 @@ def joins_in_inference_mode(rank):
     return flat(model)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_setup_inside_inference_mode_serves_in_training():
     assert f"with {LEAN}" in same(joins_in_inference_mode, auto=LEAN, tolerance=0.01)

@@ -36,7 +36,7 @@ def prefers_weights_alone(rank):
     choices.best_of = lambda *_: choices.ONLY_WEIGHTS
 
 
-@pytest.mark.soak(but=["fsdp1-its weights'"])
+@pytest.mark.long(but=["fsdp1-its weights'"])
 @pytest.mark.parametrize(("kind", "whose"), [("fsdp1", "its weights'"), ("fsdp2", "its")])
 def test_weights_alone_get_their_line_after_ten_steps(kind, whose):
     said = run(trains, kind, auto=LEAN, before=prefers_weights_alone).said
@@ -97,7 +97,7 @@ def beside_ports(rank, states, interface):
 ACTIVE, DOWN = "4: ACTIVE", "1: DOWN"
 
 
-@pytest.mark.soak(but=["states0-eth0-1"])
+@pytest.mark.long(but=["states0-eth0-1"])
 @pytest.mark.parametrize(
     ("states", "interface", "count"),
     [([ACTIVE, ACTIVE], "eth0", 1), ([ACTIVE, DOWN], "eth0", 0), ([ACTIVE, ACTIVE], "", 0)],

@@ -144,7 +144,7 @@ def check_all(me):
     check_survey_of_replicas(me.rank)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ddp_and_fsdp_models_have_their_sizes_and_the_tightest_rank_counts():
     run_ranks(check_all, hosts="aabc", backend="gloo")
 

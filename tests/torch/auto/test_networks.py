@@ -16,7 +16,7 @@ from rank_processes import run_ranks
 from torch.distributed import fsdp
 from unchanged import LEAN, LEFT, TAKEN, Net, run, train, wrapped
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 SLOW, FAST = "eth0", "data"
 UNITS = {"kB": 1e3, "MB": 1e6, "ms": 1e-3, "s": 1}

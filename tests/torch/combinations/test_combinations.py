@@ -11,7 +11,7 @@ import rank_processes
 from cells import MEMBERS, METHODS, RANKS, SOURCES, train_all, verdict
 from ports import free_port
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak(long=True)]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 PAGE = Path(__file__).parents[3] / "docs/reference/combinations.md"
 CELLS = list(itertools.product(SOURCES, METHODS, MEMBERS))

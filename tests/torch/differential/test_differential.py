@@ -8,7 +8,7 @@ import pytest
 from . import entries, runner
 from .program import ENTRIES, Program, compose
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak_in_ci]
+pytestmark = pytest.mark.long(on="gpus")
 
 SEEDS_IN_CI, FURTHER_SEEDS = 33, 165
 AUTO_PROGRAMS = 17
@@ -86,7 +86,7 @@ def test_generated_programs_give_what_pytorch_gives(device):
     _run(programs, device)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_further_programs_give_what_pytorch_gives(device):
     programs = runner.choose(FURTHER_SEEDS, SEEDS_IN_CI, CALLED_ENTRIES, rotate=True, device=device)
     _run(programs, device)

@@ -9,7 +9,7 @@ from . import runner
 from .planted import FAULTS, Deferring, Forgetful, Planted, Unfollowing
 from .program import ENTRIES, Program, compose
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def verdicts(faults, ranks, limit=60):

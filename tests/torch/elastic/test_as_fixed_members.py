@@ -64,7 +64,7 @@ def in_both_ways(rank, ports):
     return [[trained(rank, method, at) for at in (None, port)] for method, port in ports.items()]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_momentum_and_warm_ups_give_the_numbers_of_fixed_members(job):
     ports = {method: free_port() for method in METHODS}
     first, second = job(in_both_ways, ports, hosts="ab", environment=SMALL)

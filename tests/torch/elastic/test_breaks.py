@@ -35,7 +35,7 @@ def resumed_after_a_break(host):
         assert before + after == everything and torch.equal(found, right), method
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_checkpoint_after_a_break_keeps_the_batch_that_was_not_trained_on(job):
     run(job, resumed_after_a_break, ranks=1)
 

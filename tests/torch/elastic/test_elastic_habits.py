@@ -31,7 +31,7 @@ def compiled(rank, method, ports):
     return results
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_compiled_step_trains_as_an_eager_one(job, method):
     first, second = job(compiled, method, [free_port() for _ in range(3)], **TWO)
@@ -65,7 +65,7 @@ def seldom_used(rank, folder, port):
     return model[1].detach().cpu()
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_residuals_of_an_unused_parameter_wait_and_reach_a_newcomer(job, tmp_path):
     for result in job(seldom_used, tmp_path, free_port(), **TWO):
         assert torch.equal(result, -torch.arange(1.0, 2001))

@@ -87,7 +87,7 @@ def test_packed_state_keeps_its_types_and_metadata():
         packing.require_portable("the hook", lambda: {"function": lambda: 0})
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_views_of_one_memory_and_large_tensors_arrive_with_their_own_values():
     numbers, large = torch.tensor([1 + 2j, 3 + 4j]), torch.zeros(2**20 + 1)
     large[-1], marked = 5, torch.ones(2)

@@ -15,7 +15,7 @@ from ports import free_port
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 SAMPLES, BATCH, EPOCHS = 41, 3, 4
 
@@ -109,7 +109,7 @@ def visits(steps):
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_it_trains_as_one_process_would_on_the_same_batches(job, tmp_path):
     result, steps = run_replaced(job, tmp_path, "none")
     assert visits(steps) == {(epoch, i): 1 for epoch in range(EPOCHS) for i in range(SAMPLES)}
@@ -160,7 +160,7 @@ def test_replicas_stay_equal_with_compression(job, tmp_path, spec):
     assert loss_with(result) < 0.5 * loss_with(weights(make("cpu")[0]))
 
 
-@pytest.mark.on_gpus(only=["preset:hundredth"])
+@pytest.mark.long(on="gpus", only=["preset:hundredth"])
 @pytest.mark.parametrize(
     "method",
     [
@@ -227,7 +227,7 @@ def paused(rank, folder, method):
     return weights(model), ranks
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_rank_that_wakes_joins_anew(job, tmp_path, method):
     environment = {**PATIENT, "TERSUM_HEARTBEAT_TIMEOUT_MS": "4000"}

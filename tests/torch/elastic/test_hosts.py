@@ -21,7 +21,7 @@ from host_rank import RANKS, ROUND, SAMPLES
 from linked_hosts import linked_hosts
 from rank_processes import _start_server, preload
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak(long=True)]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 KILLS = int(os.environ.get("ELASTIC_KILLS", 2))
 HOSTS = 3

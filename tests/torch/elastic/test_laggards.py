@@ -10,7 +10,7 @@ from ports import free_port
 from test_elastic_torch import PATIENT, SAMPLES, loss_of, make, wait_until, weights
 from torch import nn
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 
 def updater(model, optimizer, schedule, clips):

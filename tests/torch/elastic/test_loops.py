@@ -168,7 +168,7 @@ def loading(host, folder):
     return log
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_workers_load_each_sample_once(job, tmp_path):
     environment = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "600000", "TERSUM_STATUS_PORT": "0"}
     log, _ = run(job, loading, tmp_path, ranks=1, may_die=[1], environment=environment)
@@ -231,7 +231,7 @@ except SystemExit:
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_sigterm_to_every_process_is_one_request(tmp_path):
     from test_hosts import family
 

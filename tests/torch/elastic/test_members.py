@@ -15,7 +15,7 @@ from members import SAMPLES, Host, loss_of, run, sgd, shards, step, weights
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 
 def on_the_cpu():
@@ -57,7 +57,7 @@ def replaced(host, kind, folder):
     return weights(model)
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def test_they_train_as_one_process_would_on_the_same_batches(job, tmp_path, kind):
     stuck, killed, *results = run(job, replaced, kind, tmp_path, members=3, may_die=[0, 1])
@@ -102,7 +102,7 @@ def with_many_methods(host):
     return results
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_members_stay_equal_with_compression(job):
     options = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
     first, *others = run(job, with_many_methods, environment=options)
@@ -130,7 +130,7 @@ def submits_own_memory(host):
     return {one.grad.data_ptr() for one in model.parameters()} <= set(addresses)
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_gradients_stay_on_the_gpu(job):
     """The library gets the gradients' own memory, wherever that is."""
     assert run(job, submits_own_memory, ranks=1) == [True, True]

@@ -55,7 +55,7 @@ def joins(host):
     return copies, hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_each_host_holds_one_copy_of_the_state(job):
     copies, hashes = zip(*run(job, joins))
     assert all(one == hashes[0] for one in hashes)

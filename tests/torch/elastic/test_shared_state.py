@@ -68,7 +68,7 @@ def sent_and_loaded(_):
             State(state.member, optimizers, others).load(saved(sender))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_newcomer_gets_all_state_and_keeps_a_copy_if_the_job_is_in_a_later_loop(job):
     run(job, sent_and_loaded, members=1, ranks=1)
 
@@ -116,7 +116,7 @@ def found_and_replayed(_):
     assert state.others["StepLR of optimizer 1"] is twins[1]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_schedulers_and_the_one_scaler_are_found_and_only_those_of_a_batch_replayed(job):
     run(job, found_and_replayed, members=1, ranks=1)
 
@@ -140,7 +140,7 @@ def hashed(_):
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_hash_covers_all_that_an_update_changes_but_no_buffer(job):
     (hashes,) = run(job, hashed, members=1, ranks=1)
     assert len(set(hashes[:3])) == 1 and len(set(hashes[2:])) == 7
@@ -174,7 +174,7 @@ def in_the_library(host):
     job.leave()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_job_of_the_library_compresses_only_what_it_should(job):
     run(job, in_the_library, ranks=1)
 
@@ -200,7 +200,7 @@ def with_a_failing_callback(host):
             founder.abort()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_exception_of_a_callback_reaches_the_caller(job):
     run(job, with_a_failing_callback, members=1, ranks=1)
 
@@ -226,6 +226,6 @@ def signalled(_):
     assert is_aborted.is_set()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_handler_of_the_program_stays_and_only_a_wait_for_a_step_is_given_up(job):
     run(job, signalled, members=1, ranks=1)

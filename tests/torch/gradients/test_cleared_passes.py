@@ -13,7 +13,7 @@ from tersum.torch import _launcher
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.utils import clip_grad_value_
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 RANDOM = "randomk:ratio=0.05+ef"
 
@@ -42,7 +42,7 @@ def test_a_cleared_pass_of_ddp_has_never_happened(job):
     job(clearing, ["ddp", "views", "unused"])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_cleared_pass_of_fsdp_has_never_happened(job):
     job(clearing, ["fsdp2", "fsdp1", "original"])
 
@@ -71,7 +71,7 @@ def optimizers(rank):
     assert torch.equal(got.play("zbsx" * 4 + "zbs"), Run(rank).play("zbs" * 5))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_it_is_undone_with_any_optimizer(job):
     job(optimizers)
 

@@ -166,7 +166,7 @@ def burst(rank):
             torch.testing.assert_close(got, plain * factor, rtol=1e-3, atol=1e-5)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_clip_grad_norm_uses_the_norms_of_all_ranks(job):
     job(burst)
 
@@ -182,6 +182,6 @@ def clipped_locally(rank):
             torch.testing.assert_close(flat(p.grad for p in model.parameters()), scale * right)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_clip_limits_each_local_gradient_in_the_unit_of_the_loss_scale(job):
     job(clipped_locally)

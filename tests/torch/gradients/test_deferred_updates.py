@@ -175,7 +175,7 @@ def programs(rank):
             assert torch.allclose(*results, rtol=1e-5, atol=1e-6), (words, as_view)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_programs_see_what_they_see_without_overlap(job):
     job(programs)
 
@@ -227,6 +227,6 @@ def deferring(rank):
     assert said == [True] * (rank.rank == 0)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_updates_wait_for_their_layer_and_used_gradients_are_cleared(job):
     job(deferring)

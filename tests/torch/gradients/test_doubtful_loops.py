@@ -13,7 +13,7 @@ from tersum.torch import _launcher
 from tersum.torch._wrappers import is_fsdp1
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 TOPK, LINE = "topk:ratio=0.05+ef", "goes on without error feedback"
 
@@ -109,7 +109,7 @@ def test_fsdp_delivers_what_is_owed(job):
     job(delivering, ["fsdp2", "fsdp1", "original"])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_replicas_of_shards_deliver_what_is_owed(job):
     job(delivering, ["hsdp"], hosts="abcd")
 
@@ -310,7 +310,7 @@ def partly_applied(rank):
         compare(rank, in_two_parts("b12" * 4 + "bb1-"), spec, make=None)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ddp_keeps_the_residuals_if_only_a_part_of_several_passes_is_cleared(job):
     job(partly_applied, hosts="aab")
 

@@ -16,7 +16,7 @@ from torch.distributed.algorithms._comm_hooks.default_hooks import allreduce_hoo
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, ShardingStrategy
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 TOP_K = "topk:ratio=0.25+ef"
 
@@ -123,7 +123,7 @@ def resumed(rank):
         assert not torch.equal(train(side, third, range(3, 6)), right)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(job):
     job(resumed)
 
@@ -159,7 +159,7 @@ def take_residuals(rank, state):
     return [*results, descend(side, model, [0 * noise(0)] * 8)]
 
 
-@pytest.mark.soak(but=["1"])
+@pytest.mark.long(but=["1"])
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_other_ranks_and_strategies_deliver_what_was_left_over(job, ranks):
     arrived, state = job(leave_residuals, ranks=ranks, device="cpu")[0]
@@ -265,7 +265,7 @@ def test_the_link_carries_a_sixth_of_the_gradients_and_the_counters_say_so():
             assert link - counters["bypassed_bytes"] < (dense - counters["bypassed_bytes"]) / 6
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_hybrid_strategies_compress_the_link_between_replicas():
     strategies = ["HYBRID_SHARD", "_HYBRID_SHARD_ZERO2"]
     ranks = run_on_hosts(traffic, strategies, hosts="aabb", backend="gloo")

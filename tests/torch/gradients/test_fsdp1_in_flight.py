@@ -16,7 +16,7 @@ from torch.distributed.fsdp import CPUOffload, FullyShardedDataParallel, MixedPr
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.distributed.optim import _apply_optimizer_in_backward
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN, LAYERS = "preset:lean", 16
 LAYER_BYTES = 48 * 48 * 4
@@ -136,7 +136,7 @@ def all_checks(rank):
     sharing_changes_neither_bits_nor_state(side)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_counts_memory_offload_and_bits(job, device):
     job(all_checks, backend="simnccl" if device == "simgpu" else "tersum")
 

@@ -11,7 +11,7 @@ from tersum.torch import _groups
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def on_group(rank, members, backend):
@@ -73,7 +73,7 @@ def pause(rank, fails):
         loss.backward()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     job(pause, False, backend=backend, environment={"TERSUM_TIMEOUT_MS": "1500"})

@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN = "preset:lean"
 KINDS = ["ddp", "fsdp2", "fsdp1"]
@@ -58,7 +58,7 @@ def bytes_of_gradients(rank):
     return results
 
 
-@pytest.mark.soak(but=["aabbccdd"])
+@pytest.mark.long(but=["aabbccdd"])
 @pytest.mark.parametrize("hosts", ["aaaabbbb", "aabbccdd"])
 def test_a_link_carries_under_a_third_of_a_rings_bytes(device, hosts):
     ranks = run_on_hosts(bytes_of_gradients, hosts=hosts, device=device)
@@ -116,7 +116,7 @@ def near_the_mean(rank, kind):
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS)
 def test_uneven_hosts_get_the_mean_of_all_ranks(job, kind):
     job(near_the_mean, kind, hosts="abbb")
@@ -139,7 +139,7 @@ def errors_by_width(rank):
     return [error_of_a_step(rank, spec) for spec in specs]
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 def test_two_hosts_encode_no_sum_at_any_width(job, hosts):
     ranks = job(errors_by_width, hosts=hosts)
@@ -161,7 +161,7 @@ def unused_rows(rank):
     assert torch.equal(is_used, torch.arange(500) % 7 < rank.size)
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_rows_that_no_rank_has_used_stay_zero(job):
     job(unused_rows, hosts="aabb")
 
@@ -188,9 +188,9 @@ def resume(rank, kind, folder):
     assert nn.utils.clip_grad_norm_ is clip and "clip_grad_norm_" not in vars(old)
 
 
-@pytest.mark.soak(but=["ddp"])
+@pytest.mark.long(but=["ddp"])
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_resumes_with_the_same_bits_without_files_or_patches(job, kind, tmp_path):
     job(resume, kind, tmp_path, hosts="aabb")
@@ -212,7 +212,7 @@ def load_that_of_rank_0(rank):
     assert torch.equal(*(flat(p.grad for p in model.parameters()) for model in (old, new)))
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_the_state_of_one_rank_serves_all(job):
     job(load_that_of_rank_0)
 
@@ -230,7 +230,7 @@ def change_the_compressor(rank):
     return [record.getMessage() for record in said]
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_residuals_that_lean_cannot_take_get_a_warning(job):
     (message,), others = job(change_the_compressor)
     assert "resumes without those of the checkpoint" in message and not others
@@ -251,7 +251,7 @@ def descend(rank, kind, states, steps):
     return -flat(model.parameters()), pickled(tt.state_dict(model, all_ranks=True))
 
 
-@pytest.mark.soak(but=["abcd-aabb-ddp"])
+@pytest.mark.long(but=["abcd-aabb-ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("before, after", [("abcd", "aabb"), ("aabb", "aabb"), ("aabb", "abc")])
 def test_residuals_move_between_ranks_and_hosts_whole(job, kind, before, after):

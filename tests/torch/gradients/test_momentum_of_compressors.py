@@ -10,7 +10,7 @@ from small_models import Side, Sums, as_on_gloo, flat, mlp, sgd
 from tersum import _momentum
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 HABITS = [
     "plain",

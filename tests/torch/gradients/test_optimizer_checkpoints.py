@@ -276,7 +276,7 @@ def test_each_rank_of_a_sharded_model_saves_its_own_residuals():
     run_ranks(shards_save_their_own, backend="gloo", hosts="ab")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_plain_pytorch_loads_the_checkpoint(tmp_path):
     saved, _ = run_ranks(saved_by_rank_0, backend="gloo", hosts="ab")
     (path := tmp_path / "saved.pt").write_bytes(saved)

@@ -42,6 +42,6 @@ def on_a_mesh(rank):
     dist.barrier()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_replicas_lie_along_dimensions_that_split_neither_data_nor_layers(job):
     job(on_a_mesh, ranks=4, backend="gloo")

@@ -13,7 +13,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def overlap(side, optimizer, model):

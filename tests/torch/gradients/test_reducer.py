@@ -16,7 +16,7 @@ from tersum.torch._gradients import average
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 SMALL, TINY = "preset:small", "topk:ratio=0.05+ef"
 
@@ -52,7 +52,7 @@ def closed_midway(rank, kind):
         reducer.state_dict()
 
 
-@pytest.mark.soak(but=["ddp"])
+@pytest.mark.long(but=["ddp"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("kind", ["ddp", "overlap", "fsdp2", "fsdp1"])
 def test_after_close_the_model_trains_as_without_it(job, device, kind):
@@ -89,7 +89,7 @@ def resumed_through_dcp(rank, folder, kind):
     assert torch.equal(*results)
 
 
-@pytest.mark.soak(but=["fsdp2"])
+@pytest.mark.long(but=["fsdp2"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_clipped_run_resumes_exactly_through_dcp(job, device, tmp_path, kind):
@@ -146,7 +146,7 @@ def range_test(rank, kind, spec, how):
     assert torch.equal(*results)
 
 
-@pytest.mark.soak(but=["ddp-preset:small-loaded"])
+@pytest.mark.long(but=["ddp-preset:small-loaded"])
 @pytest.mark.parametrize(
     ("kind", "spec", "how"),
     [
@@ -185,7 +185,7 @@ def no_rollback(rank, kind, habits):
     assert all(torch.equal(results[0], other) for other in results)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.everyday
 def test_weights_that_are_put_back_keep_their_residuals(job):
     job(no_rollback, "ddp", ["swap", "round trip", "alone", "probe"])
@@ -240,7 +240,7 @@ def handed_over(rank, options):
     return counts[-1]
 
 
-@pytest.mark.soak(but=["options0"])
+@pytest.mark.long(but=["options0"])
 @pytest.mark.everyday(only=["options0"])
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}])
 def test_a_gradient_does_not_wait_for_its_bucket(job, options):

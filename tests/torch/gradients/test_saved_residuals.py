@@ -8,7 +8,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from small_models import Branch, Side, flat, mlp, pickled, sgd
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def start(side, kind):
@@ -39,7 +39,7 @@ def through_dcp(rank, kind, all_ranks, folder):
     )
 
 
-@pytest.mark.soak(but=["ddp-False", "fsdp unfrozen-False"])
+@pytest.mark.long(but=["ddp-False", "fsdp unfrozen-False"])
 @pytest.mark.parametrize("all_ranks", [False, True])
 @pytest.mark.parametrize("kind", ["ddp", "ddp momentum", "fsdp", "fsdp unused", "fsdp unfrozen"])
 def test_a_run_goes_on_with_the_same_bits_after_dcp(job, kind, all_ranks, tmp_path):

@@ -7,7 +7,7 @@ import torch.distributed as dist
 from small_models import Branch, Side, Sums, as_on_gloo, flat, mlp, sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus, pytest.mark.soak]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def changing(side, change, resumes):

@@ -18,7 +18,7 @@ from tersum.torch._gradients.partitions import Partitions
 from tersum.torch._gradients.rules import Choice
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 TOPK = "topk:ratio=0.01+ef"
 

@@ -64,7 +64,7 @@ def refused(_):
         train(model, optimizer)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_calls_that_would_be_lost_are_refused(job):
     job(refused, backend="gloo", environment=SECRET)
 

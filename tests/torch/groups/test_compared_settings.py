@@ -100,7 +100,7 @@ def compare(me):
     assert message_of(ValueError, variables, "", "", "bad" * (me.rank == 2)) == "rank 2: bad"
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_meanings_must_agree_in_a_whole_mesh_and_spellings_only_raise_a_doubt():
     run_ranks(compare, ranks=4, backend="gloo")
 
@@ -154,7 +154,7 @@ def read_marks(me):
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_launched_ranks_tell_from_the_marks_how_the_others_were_started():
     unfit, nothing = {3: "too old"}, [[], [], [], {}]
     expected = [[[2], [], [2], unfit], [[2], [], [], unfit], nothing, nothing]
@@ -194,6 +194,6 @@ def vote(me):
     dist.barrier()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_all_ranks_of_a_mesh_hear_of_one_failure_and_of_a_withdrawal():
     run_ranks(vote, ranks=4, backend="gloo")

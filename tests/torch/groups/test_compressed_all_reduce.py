@@ -12,7 +12,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.modules import _functions
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 COUNT = 20_003
 
@@ -70,7 +70,7 @@ def reduce_many_kinds(me):
     return results + repeats
 
 
-@pytest.mark.soak(but=["abc"])
+@pytest.mark.long(but=["abc"])
 @pytest.mark.parametrize("hosts", ["abc", "aa"])
 def test_any_tensors_give_all_ranks_the_same_bits_with_new_draws(job, hosts, capfd):
     first, *others = job(reduce_many_kinds, hosts=hosts)

@@ -7,7 +7,7 @@ from rank_processes import run_ranks
 from tersum.torch import _compressed, compress_pipeline
 from tersum.torch._groups import backend_of
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 def fill_layouts(me):

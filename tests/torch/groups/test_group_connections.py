@@ -82,7 +82,7 @@ def meet_again(me):
     return tuple(tickets)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_each_rendezvous_in_one_store_gives_all_ranks_a_new_token_or_one_error():
     ((first, second),) = set(run_ranks(meet_again, ranks=3, backend="gloo"))
     assert first != second
@@ -128,7 +128,7 @@ def use_collectives(me):
     dist.barrier()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_small_collectives_take_uneven_strided_and_sparse_tensors():
     run_ranks(use_collectives, ranks=3, backend="gloo")
 
@@ -160,7 +160,7 @@ def connect_and_disconnect(me):
     assert not _groups.is_connected(world) and not usual.communicator._handle
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_temporary_connections_give_way_to_the_usual_ones():
     run_ranks(connect_and_disconnect, backend=None)
 
@@ -199,7 +199,7 @@ def record(me):
         assert dumps == [1]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.skipif(not _torch_private.HAS_FLIGHT_RECORDER, reason="needs a newer PyTorch")
 def test_only_the_first_failure_of_a_rank_dumps_the_flight_recorder():
     run_ranks(record, ranks=3, backend="gloo")
@@ -238,7 +238,7 @@ def interrupt(_):
         _interruptions.interruptible({}.popitem)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_save_after_a_signal_knows_whether_that_has_interrupted_an_update():
     run_ranks(interrupt, ranks=1, backend=None)
 
@@ -249,7 +249,7 @@ def build_without_tools(_, folder):
         _build.build(folder)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_backend_names_the_tools_that_it_lacks(tmp_path):
     run_ranks(build_without_tools, tmp_path, ranks=1, backend=None)
 
@@ -276,7 +276,7 @@ def send_around(me):
     return sent
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_probe_shares_the_bytes_of_a_host_among_as_many_ranks_as_each_host_has():
     expected = [[(400_000, 200_000), (400_000, 400_000 * (rank != 2))] for rank in range(4)]
     assert run_ranks(send_around, ranks=4, backend="gloo") == expected

@@ -12,7 +12,7 @@ from changing_groups import LONG, Process
 from torch._C import _distributed_c10d as c10d
 
 pytestmark = [
-    pytest.mark.on_gpus,
+    pytest.mark.long(on="gpus"),
     pytest.mark.skipif(not hasattr(dist, "_reconfigure"), reason="PyTorch is too old"),
 ]
 

@@ -8,7 +8,7 @@ from rank_processes import run_ranks
 from tersum.torch import parameter_server
 from torch import nn
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 OPTIMIZERS = {
     "sgd: momentum=0.5, decay=4": functools.partial(

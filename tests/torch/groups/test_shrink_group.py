@@ -6,7 +6,7 @@ import torch.distributed as dist
 from changing_groups import Process
 from torch.distributed.distributed_c10d import SHRINK_ABORT, SHRINK_DEFAULT
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def start(rank, folder, **options):

@@ -82,7 +82,7 @@ def raised(me):
     set_timeout(LONG, dist.group.WORLD)
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_a_raised_timeout_outlasts_a_pause(job, device):
     job(raised, backend="gloo" if device == "cpu" else "tersum")
 
@@ -102,13 +102,13 @@ def stopped(me):
     step()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["gloo", "tersum"])
 def test_heartbeats_follow_so_a_stopped_rank_goes_on(job, backend):
     job(stopped, hosts="ab", backend=backend, group_timeout=5)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_heartbeat_timeout_of_the_user_holds_for_a_stopped_rank(job):
     with pytest.raises(AssertionError, match="rank 1 hangs"):
         job(

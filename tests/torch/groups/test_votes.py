@@ -64,7 +64,7 @@ def votes_beside_a_checkpoint(me):
     return ranks, total.tolist()
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_the_vote_on_a_model_on_gpus_leaves_the_groups_gloo_alone(job, device):
     if device != "simgpu":
         pytest.skip("it needs a group with two backends, and a GPU for each rank")

@@ -57,8 +57,8 @@ def train_whole_and_stopped(rank, method, folder):
     return untested, resumed, parts
 
 
-@pytest.mark.soak
-@pytest.mark.on_gpus
+@pytest.mark.long
+@pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
 def test_neither_tests_nor_a_stop_change_a_training_or_its_bytes(job, method, tmp_path):
     # The GPUs of one host would reach each other without TCP.
@@ -170,7 +170,7 @@ def compare(folder, *arguments):
     )
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
     result = compare(tmp_path, "topkk")
     assert result.returncode == 1
@@ -178,7 +178,7 @@ def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
     assert not (tmp_path / "language").exists()
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     arguments = "muon/preset:hundredth@0.001,0.01", "demo/k=-1", "--model", OWN_TASK
     result = compare(tmp_path, *arguments)
@@ -198,7 +198,7 @@ def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     assert (folder / "runs.jsonl").read_text() == kept
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_file_that_is_no_task_is_refused(tmp_path):
     (tmp_path / "task.py").write_text("def model(): pass\ndef loss(model, batch): pass")
     result = compare(tmp_path, "--model", tmp_path / "task.py")
@@ -206,7 +206,7 @@ def test_a_file_that_is_no_task_is_refused(tmp_path):
     assert "must define batch(generator) and held_out(split)" in result.stderr
 
 
-@pytest.mark.soak(long=True)
+@pytest.mark.long
 def test_the_example_trains_in_six_ways(tmp_path):
     example = HERE.parents[2] / "examples/torch/language_model.py"
     command = [program("tersum-run"), "-n", "2", "--no-prefix", "--", sys.executable, "-B", example]

@@ -18,7 +18,7 @@ from tersum.torch._attach.states import State
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 from torch import nn, optim
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 LEAN, EXACT = "preset:lean", "lossless"
 OPTIONS = Options(LEAN, {}, "", False, "")

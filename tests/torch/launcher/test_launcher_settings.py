@@ -75,7 +75,7 @@ def check_modes(_):
     assert "laen" in found.options.problem and specs == ("", "")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_further_variables_win_over_tersum_auto_and_set_the_mode():
     run_ranks(check_modes, ranks=1, backend=None)
 
@@ -113,7 +113,7 @@ def check_commands(_, folder):
             main(script)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_program_gets_its_arguments_its_path_and_its_status(tmp_path):
     run_ranks(check_commands, tmp_path.resolve(), ranks=1, backend=None)
 

@@ -8,7 +8,7 @@ from launching import launch, reported_bytes
 from places import PROGRAMS
 from tersum.torch._launcher import backends
 
-pytestmark = pytest.mark.one_case_in_ci
+pytestmark = pytest.mark.long(variants=True)
 
 LOOP = PROGRAMS / "loop.py"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
@@ -29,7 +29,7 @@ def loop(tmp_path, device):
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_without_loss_it_gives_the_bits_of_gloo(loop):
     gloo, dense = loop(plain=True), loop(compressor="none")
     assert dense.hashes == gloo.hashes
@@ -62,7 +62,7 @@ def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
     assert reported_bytes(output) / 12 == pytest.approx(small, rel=0.05)
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 @pytest.mark.parametrize(
     ("compressor", "words"),
     [
@@ -80,20 +80,20 @@ def test_a_resumed_run_gives_the_same_bits(loop, compressor, words):
     assert "resumes without" not in resumed.output
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_a_checkpoint_after_the_others_have_ended_is_whole(loop):
     whole = loop(compressor=SMALL)
     loop("--steps", 5, "--save", 5, compressor=SMALL)
     assert loop("--resume", 5, compressor=SMALL).hashes == whole.hashes
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_overlap_changes_no_bit(loop):
     whole = loop("--save", 4, compressor=SMALL, torch_overlap="1")
     assert loop("--resume", 4, compressor=SMALL).hashes == whole.hashes
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
     launch(LOOP, tmp_path, "--save", 4, compressor=SMALL)
     assert len(torch.load(tmp_path / "4-0.pt")["optimizer"]["tersum"]["0"]) == 2
@@ -114,7 +114,7 @@ def test_a_state_has_the_residuals_of_its_optimizers_tensors(tmp_path, habit):
     assert "this checkpoint lacks" not in output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     words = "--steps", 24, "--spike", 4
     dense = launch(LOOP, tmp_path, *words, plain=True).first["loss"]
@@ -122,7 +122,7 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     assert coarse == pytest.approx(dense, rel=0.05)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("words", [[], ["--sharded", "fully_shard"]])
 def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words):
     """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
@@ -133,7 +133,7 @@ def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words
     assert clipped["loss"] == pytest.approx(free["loss"], rel=1e-4)
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_a_variable_chooses_sync(loop):
     whole = loop("--each-rank", "--save", 4, "--steps", 9, torch_sync=DILOCO)
     assert len(set(whole.hashes)) == 1
@@ -142,8 +142,8 @@ def test_a_variable_chooses_sync(loop):
     assert resumed.hashes == whole.hashes
 
 
-@pytest.mark.soak
-@pytest.mark.on_gpus
+@pytest.mark.long
+@pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
 def test_the_presets_of_sync_work_with_muon(loop, preset):
     words = "--muon", "--each-rank", "--steps", 9
@@ -188,7 +188,7 @@ def test_a_wrong_variable_is_refused(tmp_path, variables, words):
         launch(LOOP, tmp_path, **variables)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
 def test_the_last_line_suggests_delta_which_changes_no_bit(tmp_path, kind):
     run = functools.partial(launch, LOOP, tmp_path, "--sharded", kind, compressor=SMALL)

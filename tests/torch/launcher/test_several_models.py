@@ -72,7 +72,7 @@ def distil(rank, kind):
     return [tt.statistics(one) for one in (student, teacher, reward)]
 
 
-@pytest.mark.soak(but=["fsdp2"])
+@pytest.mark.long(but=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp2", "fsdp1"])
 def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
     for variables in LEAN, DELTA:

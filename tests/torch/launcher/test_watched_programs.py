@@ -82,7 +82,7 @@ def knows_optimizers(_):
     assert actions._beside(third) == ([first, second], 21, True)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_it_knows_what_the_optimizers_train_and_what_other_models_hold():
     run(knows_optimizers, ranks=1)
 
@@ -126,7 +126,7 @@ def saves_two_models(rank):
     assert not entry.loaded
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_each_model_has_its_key_in_any_thread():
     assert run(saves_two_models, ranks=3, compressor=EF) == [[]] * 3
 
@@ -174,7 +174,7 @@ def has_hooks(rank):
     assert not ddp._is_superseded(model, *cases[4], unasked)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_hook_of_pytorch_is_replaced_only_if_it_averages_over_the_models_ranks():
     run(has_hooks, compressor=LEAN)
 
@@ -191,7 +191,7 @@ def bypasses_ddp(rank):
     assert warned == ([] if rank else [6])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_job_that_bypasses_ddp_is_warned_once_two_passes_have_followed_collectives():
     (warning,), _ = run(bypasses_ddp, compressor=LEAN)
     assert f"not compressed, in spite of {LEAN}" in warning
@@ -211,7 +211,7 @@ def steps_with_a_closure(_):
     assert models.attachment_if_taken(idle) is None
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_sync_begins_in_a_first_step_that_has_a_closure():
     run(steps_with_a_closure, torch_sync="local:steps=2")
 
@@ -224,7 +224,7 @@ def exits(_, status):
         sys.exit(status)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_program_that_fails_gets_no_summary(capfd):
     for status in 0, 3:
         run(exits, status, compressor=LEAN)

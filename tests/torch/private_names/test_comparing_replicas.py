@@ -75,6 +75,6 @@ def three_replicas(me):
             _replicas.require_alike(communicator, odd if rank == 2 else usual)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_difference_on_any_rank_is_found_and_mended(job):
     job(three_replicas, ranks=3, backend="gloo")

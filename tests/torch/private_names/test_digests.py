@@ -5,7 +5,7 @@ import torch
 from tersum._exchange.replicas import differences, rows_of
 from tersum._tensors import digest_of, digest_of_replica, digests_of
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 @pytest.mark.parametrize("count", [2, 4099, 4100, 64 * 1024])
@@ -51,6 +51,6 @@ def on_the_device(rank):
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_it_depends_on_neither_layout_nor_device(job):
     job(on_the_device, ranks=1, backend=None)

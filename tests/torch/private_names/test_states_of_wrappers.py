@@ -133,7 +133,7 @@ def units(me):
     roots_and_checkpoints()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_unit_of_fully_shard_shows_its_settings_and_hides_gradients(job):
     job(units, ranks=3, device="cpu", backend="gloo")
 
@@ -170,7 +170,7 @@ def flat_parameters(me):
         assert _private_parameters.unflattened_dimensions(mesh) == [("dp", {0, 1})]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_fsdp1_shows_its_original_parameters_between_the_passes(job):
     job(flat_parameters, device="cpu", backend="gloo")
 
@@ -209,7 +209,7 @@ def joins_and_hooks(_):
         assert _torch_private.count_collectives() == before + 2
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ddp_tells_of_joins_and_hooks(job):
     job(joins_and_hooks, device="cpu", backend="gloo")
 
@@ -315,6 +315,6 @@ def beside_nccl(_):
         assert not nccl.hooks
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_living_exchanges_end_before_barriers_and_gpu_calls_of_nccl(job):
     job(beside_nccl, ranks=1, backend=None)

@@ -180,6 +180,6 @@ def during_a_capture(_):
         assert calls[4:] == ["its end", "later"]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_an_action_waits_for_the_end_of_a_capture_and_runs_once(job):
     job(during_a_capture, ranks=1, backend=None)

@@ -7,7 +7,7 @@ import torch
 from tersum import _patches, _torch_private
 from tersum._tensors import guard, release
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def test_a_callback_runs_after_its_backward_pass_which_has_a_number():

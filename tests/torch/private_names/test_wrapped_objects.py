@@ -109,7 +109,7 @@ Class.itself = Class
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_every_kind_of_function_is_hidden_from_the_compiler_but_no_optimizer(monkeypatch):
     names, hidden = ["tersum.sample", "tersum.torch._optim.sample", "tersum_sample"], []
     for name in names:

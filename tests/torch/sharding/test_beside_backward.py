@@ -12,7 +12,7 @@ from small_models import sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long(variants=True)]
 
 MESHES = pytest.mark.parametrize("shape", [(2,), (2, 1)])
 

@@ -127,7 +127,7 @@ def averages_and_counts(me):
         assert strategy == "NO_SHARD" or largest == arrived.abs().max()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_each_strategy_gives_the_mean_and_knows_its_bytes_and_norms(job):
     job(averages_and_counts, hosts="aabb", device="cpu")
 
@@ -210,6 +210,6 @@ def keeps_its_state(me):
     shares_an_exchange(me)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_loaded_state_has_its_residuals_scale_step_and_parameters_at_any_border(job):
     job(keeps_its_state, hosts="ab", device="cpu")

@@ -12,7 +12,7 @@ from tersum.torch._gradients.shards.flight import Flight
 from torch.distributed.fsdp import fully_shard
 
 
-@pytest.mark.on_gpus
+@pytest.mark.long(on="gpus")
 def test_a_small_module_after_a_large_one_frees_the_large_gradient():
     flight, delivered = Flight(), []
     cpu = torch.device("cpu")

@@ -12,7 +12,7 @@ from tersum.torch._gradients.pieces import Piece, PieceSums, cut
 from tersum.torch._gradients.rules import Choice
 from tersum.torch._weights.delta import Deltas
 
-pytestmark = pytest.mark.soak(long=True)
+pytestmark = pytest.mark.long
 
 COUNT, RUN = 2**31 + 3 * 4096, 4096
 # Runs that begin the tensor, cross the first index that needs 32 bits or a byte's, and end it.

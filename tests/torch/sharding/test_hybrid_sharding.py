@@ -11,7 +11,7 @@ from tersum.torch import _private_fsdp
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 
-pytestmark = [pytest.mark.one_case_in_ci, pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = [pytest.mark.long(variants=True), pytest.mark.long(on="gpus")]
 
 HABITS = {
     "plain": {},

@@ -126,7 +126,7 @@ def sums_inside_hosts(me):
     sums.close()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_host_keeps_the_sums_of_the_modules_that_fit_its_budget(job, capfd):
     job(sums_inside_hosts, hosts="aab", device="cpu", environment={"TERSUM_DELTA_BYTES": "456"})
     said = capfd.readouterr().err
@@ -181,7 +181,7 @@ def votes(me):
     steps.close()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_ranks_agree_on_which_gradients_were_thrown_away(job):
     job(votes, device="cpu")
 

@@ -17,7 +17,7 @@ from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.one_case_in_ci, pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = [pytest.mark.long(variants=True), pytest.mark.long(on="gpus")]
 
 STEP = "early early early last step "
 LEAN, SMALL = "preset:lean", "qint:bits=4+ef"
@@ -49,7 +49,7 @@ def gives_the_plain_gradients(me, kind):
 
 
 @pytest.mark.everyday(only=["fsdp2-ab"])
-@pytest.mark.soak(but=["fsdp2-ab", "fsdp1 flat-ab"])
+@pytest.mark.long(but=["fsdp2-ab", "fsdp1 flat-ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aba"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_are_those_of_plain_fsdp(job, kind, hosts):
@@ -78,8 +78,8 @@ def other_models(me, kind):
     close(Program(me, kind, dtype=torch.bfloat16).run(words), plain, "bf16", tolerance=5e-3)
 
 
-@pytest.mark.soak(but=["fsdp2-local:share=gpu"])
-@pytest.mark.on_gpus_in_ci(only=["fsdp2-local", "fsdp1-local"])
+@pytest.mark.long(but=["fsdp2-local:share=gpu"])
+@pytest.mark.ci(on="gpus", only=["fsdp2-local", "fsdp1-local"])
 @pytest.mark.parametrize("place", ["local", "local:share=gpu"])
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_frozen_layers_recomputation_offloading_and_bf16(job, kind, place):
@@ -100,7 +100,7 @@ def throws_away(me, kind):
         close(Program(me, kind, net=with_frozen_layers()).run(words), plain, "frozen")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_zero_grad_between_micro_batches(job, kind):
     job(throws_away, kind, hosts="aabb")
@@ -235,7 +235,7 @@ def resumes(me, kind):
         assert 0 < (first.weights() - plain.weights()).norm() < 0.3 * moved.norm()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_lossy_run_resumes_bitwise(job, kind):
     job(resumes, kind, hosts="aabb", environment=SMALL_GRADIENTS_TOO)
@@ -258,7 +258,7 @@ def bytes_of_a_step(me):
         assert 100_000 < sent[1] <= 1.1 * sent[0], (kind, sent)
 
 
-@pytest.mark.soak(but=["ab"])
+@pytest.mark.long(but=["ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aabbcc"])
 def test_four_micro_batches_send_the_bytes_of_one(device, hosts):
     if device != "cpu":
@@ -305,7 +305,7 @@ def unfreezes(me, kind):
     close(*programs, "unfrozen")
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_modules_that_are_unfrozen_later_cross_in_every_pass(job, capfd, kind):
     job(unfreezes, kind, hosts="aab")
@@ -398,7 +398,7 @@ def has_nothing_to_keep(me, kind):
     reducer.close()
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_frozen_model_that_gradients_pass_through(job, kind):
     job(has_nothing_to_keep, kind, hosts="aab")

@@ -20,7 +20,7 @@ from torch.distributed.tensor.parallel import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN, SMALL = "preset:lean", "preset:small"
 WIDTH = 64
@@ -167,7 +167,7 @@ def test_an_overflow_in_one_group_changes_no_replica_with_error_feedback(job):
     job(overflow_beside_equal_parts, hosts="aabb", backend="gloo", device="cpu")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_uneven_splits_overflows_and_splits_by_hand_change_no_replica(job):
     variables = {"TERSUM_SLICE_BYTES": "8KiB"}
     job(other_sizes, hosts="aabb", backend="gloo", device="cpu", environment=variables)

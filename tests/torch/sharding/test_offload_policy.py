@@ -7,7 +7,7 @@ from meshes import Net, mesh_of, shard
 from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy
 from torch.utils._python_dispatch import TorchDispatchMode
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 class Transfers(TorchDispatchMode):

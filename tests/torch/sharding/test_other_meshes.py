@@ -11,7 +11,7 @@ from small_models import pickled, sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long(variants=True)]
 
 TOPK = "topk:ratio=0.25+ef"
 ZEROS = [torch.zeros(1)] * 10

@@ -14,7 +14,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 LEAN, TOPK = "preset:lean", "topk:ratio=0.25+ef"
 WEIGHTS = {"extra.weight", "first.weight", "second.weight"}  # the others are too small to compress

@@ -57,7 +57,7 @@ def counts_and_measures(me):
     assert shards.has_shards(sharded((2, 2))) and not shards.has_shards(sharded((4, 1)))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_each_mesh_knows_its_bytes_and_norms_and_gets_its_collectives_back(job):
     job(counts_and_measures, hosts="aabb", device="cpu")
 
@@ -119,7 +119,7 @@ def on_one_rank(_, state, owed):
         assert_delivers(model, 0 * owed)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_all_that_is_held_back_is_scaled_dropped_or_loaded_together(job):
     saved = job(scales_and_drops, hosts="ab", device="cpu")[0]
     job(on_one_rank, *saved, ranks=1, device="cpu")
@@ -145,7 +145,7 @@ def refuses_and_warns(me):
         reducer.load_state_dict(state)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_state_of_another_model_is_refused_or_gets_a_warning(job):
     job(refuses_and_warns, hosts="ab", device="cpu")
 
@@ -166,7 +166,7 @@ def finds_units(_):
     assert [len(unit.sizes) for unit in shards.units_in(fully_shard(net, mesh=mesh))] == [4, 4]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_forward_pass_is_collective_unless_a_module_was_unsharded(job):
     job(finds_units, device="cpu")
 

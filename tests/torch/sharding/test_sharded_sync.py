@@ -9,7 +9,7 @@ from meshes import Net, flat, loss_of, mesh_of, shard, train
 from small_models import pickled, sgd
 from torch.distributed.fsdp import fully_shard
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 DILOCO = "diloco:steps=2"
 

@@ -9,7 +9,7 @@ from meshes import Net, loss_of, mesh_of
 from small_models import pickled
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def start(rank, kind):

@@ -80,7 +80,7 @@ def in_a_models_life(rank):
             tt.compress(model, **{name: 1})
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_rules_and_clipping_take_effect_and_a_model_is_compressed_once(job):
     job(in_a_models_life, environment={"TERSUM_COMPRESS_MIN_BYTES": "1"}, group_timeout=30)
 
@@ -103,7 +103,7 @@ def with_different_options(rank):
         assert gradients(model, 1 + 2 * rank.rank) == [2, 2]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_ranks_must_agree_on_the_options_that_change_the_exchange(job):
     job(with_different_options, group_timeout=30)
 
@@ -117,6 +117,6 @@ def logged(rank):
     return sum("Muon learns more slowly" in message for message in messages)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_only_the_first_rank_warns_of_muon_with_few_bits(job):
     assert job(logged) == [1, 0]

@@ -13,7 +13,7 @@ from demo_support import Model, Reference, drawn_gradient, train, weights
 from tersum.torch._checkpoints import carrier
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 SETTINGS = [
     {"k": 32, "beta": 0.999, "alpha": 1.0, "update": "sign", "average": "senders"},
@@ -34,7 +34,7 @@ def step_by_drawn_gradients(rank, settings):
     return {name: value.cpu() for name, value in model.state_dict().items()}
 
 
-@pytest.mark.soak(but=["settings0"])
+@pytest.mark.long(but=["settings0"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_all_ranks_have_the_weights_of_the_reference(job, settings):

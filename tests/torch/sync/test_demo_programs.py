@@ -13,7 +13,7 @@ from demo_support import Model, batch, train, weights
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def make(rank, **options):

@@ -15,7 +15,7 @@ from tersum import _patches
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.soak]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}
 STREAMING = "streaming-diloco:steps=4,fragments=2,delay=1"

@@ -13,7 +13,7 @@ from tersum._model_sync import ModelSync
 from tersum._tensors import array_of
 from tersum.torch._groups import backend_of
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 SMALL = ("0.bias", "2.bias", "4.weight", "4.bias")  # below 4096 bytes
 HALVES = (("0.",), ("2.", "4."))

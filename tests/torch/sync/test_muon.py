@@ -8,7 +8,7 @@ import torch
 from sync_support import flat, mlp, train
 from torch import nn
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 class Transformer(nn.Module):

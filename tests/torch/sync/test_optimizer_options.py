@@ -27,7 +27,7 @@ def test_muon_gets_no_embedding_or_head_by_any_usual_name():
     assert list(tt.split_for_muon(model, adamw="*.tied.*")[0]) == hidden
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_orthogonalizing_applies_five_steps_to_the_singular_values():
     for shape in (3, 7), (7, 3):
         matrix = torch.randn(shape, generator=torch.Generator().manual_seed(0))
@@ -36,7 +36,7 @@ def test_orthogonalizing_applies_five_steps_to_the_singular_values():
         assert not muon.orthogonalized(torch.zeros(shape)).any()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_muon_and_adamw_follow_each_hyperparameter():
     model = nn.Sequential(nn.Linear(3, 7, bias=False), nn.Linear(7, 2, bias=False))
     shared = {"lr": 0.1, "weight_decay": 0.5, "betas": (0.5, 0.75), "eps": 0.25}
@@ -57,7 +57,7 @@ def test_muon_and_adamw_follow_each_hyperparameter():
     torch.testing.assert_close([p.data for p in model.parameters()], [hidden, head])
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_muon_refuses_what_it_cannot_update_and_stays_usable():
     for name, value in [
         *[("weight_decay", -1), ("eps", math.inf), ("momentum", 1), ("momentum", -0.1)],
@@ -152,6 +152,6 @@ def demo_in_programs(rank):
         tt.DeMo(nn.Linear(2, 2, dtype=torch.complex64)).step()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_demo_counts_steps_compares_all_settings_and_takes_parameters_outside_the_model(job):
     job(demo_in_programs, group_timeout=30)

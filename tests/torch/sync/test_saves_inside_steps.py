@@ -93,7 +93,7 @@ def sync_at_any_line(rank, method):
         torch.testing.assert_close(run.weights(), right)
 
 
-@pytest.mark.soak(but=["muloco:steps=2|topk:ratio=0.25+ef"])
+@pytest.mark.long(but=["muloco:steps=2|topk:ratio=0.25+ef"])
 @pytest.mark.parametrize(
     "method", ["muloco:steps=2|topk:ratio=0.25+ef", "muloco:steps=2,delay=2|topk:ratio=0.25+ef"]
 )

@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 class Sums(nn.Module):

@@ -15,7 +15,7 @@ from sync_support import flat, mlp, sgd, train, two_optimizers, without_local_ra
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long(variants=True)]
 
 OLD = STORED / "sync"
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from sync_support import Pair, assert_all_close, flat, loss_of, mlp, sgd, train
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}
 END = 16
@@ -101,7 +101,7 @@ def all_in_turn(rank, cases):
                 ("streaming-diloco:steps=4,fragments=2,delay=1", False),
                 *((name, False) for name in ("easgd:steps=4", "dpsgd", "sgp", "choco", "dcd")),
             ],
-            marks=pytest.mark.soak,
+            marks=pytest.mark.long,
         ),
     ],
     ids=["some", "others"],

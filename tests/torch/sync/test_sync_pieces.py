@@ -141,7 +141,7 @@ class Twice(torch.optim.SGD):
         closure()
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_gradients_are_averaged_between_a_closure_and_the_update():
     for averages, weight in (True, -4), (False, -2):
         one = Doubling(averages=averages)
@@ -154,7 +154,7 @@ def test_gradients_are_averaged_between_a_closure_and_the_update():
         assert not one.calls
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_closure_may_run_only_once_in_a_step_that_averages_gradients():
     for one, runs in (Doubling(Twice), 1), (Doubling(torch.optim.LBFGS, max_iter=2), 0):
         with pytest.raises(ValueError, match="calls its closure more than once"):

@@ -22,7 +22,7 @@ from sync_support import (
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.on_gpus, pytest.mark.one_case_in_ci]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long(variants=True)]
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -389,7 +389,7 @@ def with_a_pause(rank, seconds):
         return str(error)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     short = {"TERSUM_TIMEOUT_MS": "500"}
@@ -435,7 +435,7 @@ def with_a_new_length_of_rounds(rank):
     return weights
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_set_steps_holds_from_the_next_round_on(job):
     pair = Pair(mlp())
     for steps in range(4), range(4, 8), range(8, 10), range(10, 12):

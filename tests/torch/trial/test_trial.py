@@ -104,8 +104,8 @@ def sharded_job(folder, device, fault):
 
 
 @pytest.mark.everyday(only=["scale"])
-@pytest.mark.soak(but=["scale"])
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.long(but=["scale"])
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, device, fault):
     if device == "cuda":
@@ -116,7 +116,7 @@ def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, devi
     assert result.hashes == job(None).hashes
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_a_fault_that_leaves_a_gpu_stuck_is_an_error_and_no_hang(tmp_path, device):
     if device != "simgpu":
         pytest.skip("it needs the simulated GPU")
@@ -146,8 +146,8 @@ def borrowed(rank, shape):
     return after.device_peak - before.device, after.device - before.device
 
 
-@pytest.mark.soak(but=["ab-shape1"])
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.long(but=["ab-shape1"])
+@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize(
     ("hosts", "shape"),
     [
@@ -193,7 +193,7 @@ def held_after_tersums_side(rank):
     return held
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_it_borrows_for_one_side_at_a_time(device):
     if device != "simgpu":
         pytest.skip("it needs the ledger of the simulated GPU")
@@ -245,7 +245,7 @@ def fails_over_rdma(rank, has_rdma, failures):
     return LEAN in result.seconds and "tried", len(runs)
 
 
-@pytest.mark.soak(but=["True-1-*"])
+@pytest.mark.long(but=["True-1-*"])
 @pytest.mark.parametrize(
     ("has_rdma", "failures", "outcome", "runs"),
     [(True, 1, "tried", 2), (True, 2, "left alone", 2), (False, 1, "left alone", 1)],
@@ -269,7 +269,7 @@ def objections(rank, specs):
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_every_compressor_passes_it(device):
     info = subprocess.run([program("tersum-info"), "--json"], capture_output=True, check=True)
     methods = json.loads(info.stdout)["compressors"][1:]

@@ -168,7 +168,7 @@ def tries(me):
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_trial_times_each_way_once_and_leaves_no_file(tmp_path):
     variables = {"TERSUM_EMULATE": "200mbit", "TERSUM_METRICS": str(tmp_path / "metrics")}
     variables["TERSUM_TRACE"] = str(tmp_path / "trace.json")
@@ -206,7 +206,7 @@ def compares(me):
     return [*found, BackendSide(ours, "Gloo")._compare_weights()]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_wrong_element_or_too_large_an_error_is_a_problem():
     expected = [
         [],

@@ -64,8 +64,8 @@ def trial_and_job(rank):
     return found, {one.slices() for one in exchanges}, gather._spec, gather.rounds()
 
 
-@pytest.mark.on_gpus
-@pytest.mark.on_gpus_in_ci(only=["ab-24576", "aabb-1024"])
+@pytest.mark.long(on="gpus")
+@pytest.mark.ci(on="gpus", only=["ab-24576", "aabb-1024"])
 @pytest.mark.parametrize(("hosts", "mib"), [("ab", 24576), ("aabb", 24576), ("aabb", 1024)])
 def test_rounds_slices_and_calls_are_those_of_the_job(device, hosts, mib):
     if device != "simgpu":

@@ -17,7 +17,7 @@ from tersum.torch._gradients.pieces import PieceSums
 from tersum.torch._gradients.window import Window
 from torch.distributed import fsdp
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 WIDTH = 257
 LARGEST = 4 * WIDTH * (WIDTH + 1)  # the bytes of the second layer's gradient
@@ -97,7 +97,7 @@ SHARDED = [
 REPLICATED = [("hsdp", "preset:lean", "none"), ("hybrid", "preset:lean", "none")]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "cases"), [("abc", SHARDED[:3]), ("aabb", SHARDED + REPLICATED)])
 def test_a_small_budget_changes_no_bit(job, device, hosts, cases):
     job(same_bits, cases, hosts=hosts, backend="gloo" if device == "cpu" else "tersum")

@@ -16,7 +16,7 @@ from tersum.torch._weights.delta import Deltas
 from torch import nn
 from torch.distributed import fsdp
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 HOSTS, ONCE = "aaab", 1 / 3
 RING = 1 / 3, 1 / 3, 1 / 3, 1  # The ranks of a host share the bytes that a ring puts on its link.

@@ -21,7 +21,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecision, Mix
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
 
@@ -97,7 +97,7 @@ def has_the_same_bits(rank, wraps):
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_layers_get_the_bits_of_plain_fsdp(job):
     job(has_the_same_bits, [fsdp2, functools.partial(fsdp2, dtype=None), fsdp1], hosts="aab")
 
@@ -151,12 +151,12 @@ def fsdp1_waits_late(rank):
     assert max(in_flight) == 3 and in_flight[-1] == 0
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_fsdp1_keeps_prefetching_and_the_bits_of_plain_fsdp(job):
     job(fsdp1_waits_late, hosts="ab")
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_replicas_and_smaller_groups_get_them_too(job):
     options = {"shape": (2, 2)}, {"reshard_after_forward": 2}
     job(replicas_and_smaller_groups, options, hosts="abab")
@@ -223,7 +223,7 @@ def leaves_nothing(rank):
     assert collect_until(lambda: deltas() is None), "the copy of the weights has outlived its model"
 
 
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_prefetching_works_and_nothing_stays_on_the_device(job):
     job(leaves_nothing, hosts="ab")
 

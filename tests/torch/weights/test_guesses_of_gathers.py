@@ -10,7 +10,7 @@ from tersum.torch._weights.ahead import Ahead, _Successor
 from tersum.torch._weights.votes import Verdict, Votes
 from torch import nn
 
-pytestmark = pytest.mark.soak  # The hooks import PyTorch's compiler.
+pytestmark = pytest.mark.long  # The hooks import PyTorch's compiler.
 
 
 class Weights:

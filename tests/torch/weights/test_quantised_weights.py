@@ -10,7 +10,7 @@ from small_models import sgd
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 VARIABLE = "TERSUM_TORCH_WEIGHTS"
 INTEGERS = [torch.int64] if torch.__version__ >= "2.16" else []  # PyTorch 2.11 cannot shard them.

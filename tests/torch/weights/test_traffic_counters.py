@@ -80,6 +80,6 @@ def three_ranks_and_one(me):
     assert Hosts().arrangement(world) == [0, 0, 0, 0]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_the_fractions_follow_the_hosts_of_each_group(job):
     job(three_ranks_and_one, hosts="aaba", environment={"TERSUM_DELTA_BYTES": "1000000"})

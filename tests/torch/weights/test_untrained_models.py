@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.long
 
 
 @torch.no_grad()

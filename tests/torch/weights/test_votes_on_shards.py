@@ -13,7 +13,7 @@ from tersum.torch._weights.delta import Deltas, Shards
 from torch import Tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def compares(rank: Any) -> None:
@@ -44,6 +44,6 @@ def compares(rank: Any) -> None:
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_all_ranks_learn_of_one_bit_in_any_shard_of_one_rank(job: Any) -> None:
     job(compares, hosts="ab")

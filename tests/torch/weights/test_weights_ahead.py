@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-pytestmark = [pytest.mark.on_gloo, pytest.mark.on_gpus]
+pytestmark = pytest.mark.long(on="gpus")
 
 WIDTH, ALL = 37, (0, 1, 2, 3)
 LAYER_BYTES = 2 * WIDTH * (WIDTH + 1)
@@ -209,7 +209,7 @@ def one_rank_writes(rank: Any) -> None:
 
 
 @pytest.mark.everyday
-@pytest.mark.on_gpus_in_ci
+@pytest.mark.ci(on="gpus")
 def test_a_write_of_one_rank_in_the_middle_of_a_pass_is_seen(job: Any) -> None:
     job(one_rank_writes, hosts="aab")
 
@@ -360,7 +360,7 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
         assert last == events, early
 
 
-@pytest.mark.soak
+@pytest.mark.long
 def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
     job(one_rank_gathers_by_hand, hosts="aab")
 

@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
-pytestmark = pytest.mark.on_gpus
+pytestmark = pytest.mark.long(on="gpus")
 
 
 def make_mistakes(me):
