@@ -23,7 +23,7 @@ from ._checkpoints.direct import Residuals
 from ._elastic import order
 from ._elastic.job import job_of
 from ._elastic.reducer import ElasticReducer, compress_job
-from ._gradients import fsdp1, local, zero
+from ._gradients import fsdp1, local, privacy, zero
 from ._gradients import rules as _rules
 from ._gradients.ddp import DdpSource
 from ._gradients.muon import MuonWatch
@@ -259,7 +259,8 @@ def compress(
 
     Raises ValueError if the model is not wrapped, is compressed already or uses an unsupported
     feature, if a spec or an option is invalid for it or differs between ranks, or if a TERSUM_*
-    variable is misspelt. Raises TypeError if `compressor`, `rules` or `scaler` has the wrong type.
+    variable is misspelt. It also refuses a lossy spec that would break Opacus's privacy guarantee.
+    Raises TypeError if `compressor`, `rules` or `scaler` has the wrong type.
 
     Example:
 
@@ -302,6 +303,7 @@ def compress(
     _check_model(model, weights)
     reshard(model)
     is_default = _agree(model, choice, check_every, follow, weights, accumulation) and clip is None
+    privacy.check(model, choice)
     source: Source
     names = _names_for_rules(model, choice)
     by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)
@@ -330,6 +332,8 @@ def compress(
             muon.look([backend_of(source.group)] if is_deepspeed(model) else backends)
         reducer = _reducers[model] = Reducer(model, source, backends)
         on_error.pop_all()
+    if not choice.is_dense:
+        privacy.check_each_pass(model, source, choice)
     order.reducers[reducer] = is_default
     _ever_compressed.add(untrained.module_of(model))
     reducer._follow(optimizers, scaler, follow and not choice.is_dense, muon)

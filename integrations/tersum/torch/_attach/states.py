@@ -40,6 +40,7 @@ class Event(enum.Enum):
     TRAINS = auto()  # All ranks are in a training pass, or in a framework's call for training.
     UNFROZEN = auto()  # In such a pass it trains much more than when it got no compressor.
     CAPTURED = auto()  # One of its collectives is captured into a CUDA graph.
+    PRIVATE = auto()  # Opacus has begun to train it, and its compressor would break the privacy.
     OWN_SETUP = auto()  # The program has called compress() or sync(), or uses DeMo or a hook.
     OWN_HOOK = auto()  # The program registers a communication hook.
     OWN_COLLECTIVE = auto()  # The program replaces a collective of fully_shard().
@@ -150,7 +151,7 @@ def action(state: State, event: Event, policy: Policy, notes: Notes) -> Action:
         return Action.RELEASE
     if event is Event.OWN_SETUP and state in UNDECIDED:
         return Action.STEP_ASIDE
-    if event is Event.OWN_HOOK and state is State.TAKEN and policy.may_leave_alone:
+    if event in (Event.OWN_HOOK, Event.PRIVATE) and state is State.TAKEN and policy.may_leave_alone:
         return Action.RELEASE
     if event is Event.OWN_COLLECTIVE and is_held and not notes.is_bypassed:
         return Action.RELEASE if policy.may_leave_alone else Action.WARN

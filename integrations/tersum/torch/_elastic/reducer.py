@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from ... import _momentum, _muon, _patches
 from ..._exchange import muon as presets
 from ..._output import Log
+from .._gradients import privacy
 from .._gradients.clipping import Norms
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
@@ -45,6 +46,7 @@ def compress_job(
     weights: the spec for the weight all-gathers of a fully_shard() model.
     follow: whether residuals are adjusted for clip_grad_norm_() and for any GradScaler.
     """
+    privacy.check(job._member.module, choice)
     spec = spec_of(weights) if job._member.is_sharded else ""
     given = job._state.optimizers if has_optimizer and not job._member.is_sharded else []
     for_muon = _muon.names_among(job._member.module.named_parameters(), job._state.optimizers)

@@ -18,6 +18,7 @@ import torch
 from .... import _devices, _torch_private
 from ... import _compress, _marks
 from ..._budget import USUAL, budgets
+from ..._gradients import privacy
 from ..._gradients.local import keeps_sums
 from ..._gradients.tap import all_parameters
 from ..._optim import demo
@@ -27,7 +28,7 @@ from ..._wrappers import unwrap_model
 from .. import boundary, first_pass, residuals, states
 from ..attachment import attachment_of
 from ..kinds import kind_of
-from ..lines import ending, unwrapped
+from ..lines import ending, reasons, unwrapped
 from ..optimizer_state import optimizers_of
 from ..policy import Policy
 from ..records import record_of
@@ -39,6 +40,7 @@ _REASONS = {
     Event.MADE: ending.UNTRAINED,
     Event.CAPTURED: "the program captures a pass of it into a CUDA graph, which only its own "
     "backend can join. Turn the graphs off to keep Tersum",
+    Event.PRIVATE: reasons.PRIVATE,
     Event.OWN_HOOK: "the program has now registered a communication hook of its own",
     Event.OWN_COLLECTIVE: "the program has now replaced a collective of fully_shard()",
     Event.OWN_REDUCER: "Tersum needs DDP's buckets: do not set optimize_ddp='python_reducer'",
@@ -198,6 +200,9 @@ def start(policy: Policy, model: Any) -> None:
 
 def follow_pass(model: Any, policy: Policy) -> None:
     """Runs before a training pass of a decided model, for its checkpoints and for the lines."""
+    attachment = attachment_of(model)
+    if attachment is not None and privacy.is_at_risk(model, attachment.options.choice):
+        tell(policy, model, Event.PRIVATE)
     if record_of(model).state is State.TAKEN:
         boundary.cross()
         if model in actions.carriers:

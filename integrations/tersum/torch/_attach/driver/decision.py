@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from ... import _agreement, _groups, _marks, _weights
 from ..._budget import Budget
 from ..._errors import InvalidError
-from ..._gradients import local
+from ..._gradients import local, privacy
 from ..._trial import resources
 from ..._votes import Objection, Voters
 from ..attachment import Attachment
@@ -147,6 +147,8 @@ class Decision:
         for rank, reason in self._voters.unfit.items():
             raise Objection(f"rank {rank} has not loaded Tersum: {reason}")
         self._kind.refuse_unsupported()
+        if self._is_trained and privacy.is_at_risk(self._model, self._policy.options.choice):
+            raise ValueError(reasons.PRIVATE)
         return self._kind.sizes(self._is_trained)
 
     def _require_resources(self, survey: Survey) -> None:

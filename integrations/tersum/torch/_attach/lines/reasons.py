@@ -9,12 +9,15 @@ import functools
 import math
 from collections.abc import Sequence
 
+from ..._gradients import privacy
 from ..._weights import DELTA
 from ..estimates import choices, memory
 from ..estimates.choices import BACKEND, NONE, PLAIN, Choices, Facts
 from ..estimates.plans import Findings
 from ..policy import AUTO
 from . import report
+
+PRIVATE = f"{privacy.REASON}. Set {AUTO}={NONE} and no compressor to use only lossless features"
 
 
 def _shortage(facts: Facts, spec: str, fixed: Choices) -> tuple[str, str]:
