@@ -166,9 +166,55 @@ def test_no_program_can_tell_local_accumulation_under_zero(stage, call):
     assert f"{LOCAL}\n" in same(between_micro_batches, stage, call)
 
 
-def test_the_one_refusal_names_the_variable():
-    with pytest.raises(AssertionError, match="TERSUM_TORCH_ACCUMULATION=none"):
-        run(between_micro_batches, 3, "safe_get_local_grad", auto="none")
+def reads_local_gradients(rank):
+    """Only rank 1 reads its local gradient, after each micro-batch."""
+    engine, seen = engine_with_sgd(Net(), 3), []
+    for number in range(6):
+        engine.backward(engine(batch(number)))
+        if rank == 1:
+            seen.append(deepspeed().utils.safe_get_local_grad(engine.module.first.weight).clone())
+        engine.step()
+    return flat(engine.module), seen
+
+
+def test_reading_local_gradients_in_the_first_step_turns_local_accumulation_off():
+    said = same(reads_local_gradients)
+    assert f"{LOCAL}\n" in said and "are reduced after every micro-batch" in said
+
+
+def reads_local_gradients_late(rank):
+    engine = engine_with_sgd(Net(), 3)
+    weight = engine.module.first.weight
+    for number in range(2):
+        engine.backward(engine(batch(number)))
+        if number == 1:  # The gradients are complete after a step's last micro-batch.
+            deepspeed().utils.safe_get_local_grad(weight)
+        engine.step()
+    engine.backward(engine(batch(2)))
+    with pytest.raises(RuntimeError, match="TERSUM_TORCH_ACCUMULATION=none"):
+        deepspeed().utils.safe_get_local_grad(weight)
+    engine.step()
+    steps(engine, [3])
+
+
+def test_a_first_read_in_a_later_step_is_refused_with_the_remedy():
+    run(reads_local_gradients_late, auto="none")
+
+
+def resumes_under_zero_3(rank):
+    engine, second = engine_with_sgd(Net(), 3), engine_with_sgd(Net(), 3)
+    steps(engine)
+    engine.save_checkpoint("folder")
+    second.load_checkpoint("folder")
+    assert torch.equal(steps(engine, range(4, 8)), whole := steps(second, range(4, 8)))
+    return whole
+
+
+def test_a_resume_and_the_printed_variables_repeat_local_accumulation_bitwise():
+    chosen = run(resumes_under_zero_3, auto=LEAN)
+    assert f"{LOCAL}\n" in chosen.said
+    fixed = run(resumes_under_zero_3, auto=LEAN, environment=dict([LOCAL.split("=")]))
+    torch.testing.assert_close(fixed.results, chosen.results, rtol=0, atol=0)
 
 
 class Lit(lightning.LightningModule):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
 
 import torch.distributed as dist
 from torch import Tensor
@@ -23,6 +24,9 @@ class Partitions(Takeover):
     """
 
     outside_scale = 1.0  # that of a GradScaler which the framework does not know
+    # TERSUM_AUTO sets "pending" if it turns on local accumulation. ZeRO 3 then starts that only
+    # after a step in which no rank has accessed its local gradients early, and sets "passed".
+    local_trial: Literal["", "pending", "passed"] = ""
 
     def __init__(
         self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None

@@ -274,6 +274,9 @@ def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
             return outcome
         plan = record.plan
         assert plan is not None
+        # The trial also runs if the variable is set, so that the printed variables repeat a run.
+        if kind.owns_step and plan.chosen.accumulation != NONE and (made := attachment_of(model)):
+            made.handle._source.local_trial = "pending"
         _takeovers.setdefault(dist.group.WORLD, []).append(plan.findings.ranks)
         if plan.chosen.compressor in {NONE, BACKEND} - {policy.fixed.compressor or policy.spec}:
             record.uncompressed_elements = kind.trained_elements()

@@ -124,6 +124,8 @@ def saving(engine: Any, partitions: Partitions, compressor: str) -> Callable[...
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
             # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
             note = _write(partitions, reader, Path(save_dir, name), next(numbers))
+            if partitions.local_trial == "passed":  # A resumed run then sums in the same order.
+                note["local_trial"] = "passed"
             client_state[_NOTE] = {**note, "compressor": compressor}
         return save(save_dir, tag, client_state, *more, **keywords)
 
@@ -155,7 +157,10 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
         if keywords.get("load_module_only"):
             if not is_launched:
                 partitions.reset()
-        elif not _is_stateful(partitions) and not has_files:
+            return path, client_state
+        if partitions.local_trial and note is not None and "local_trial" in note:
+            partitions.local_trial = "passed"
+        if not _is_stateful(partitions) and not has_files:
             partitions.set_step(note["step"] if note else 0)
         elif not (has_files and _restore(partitions, note, folder)):
             partitions.reset()

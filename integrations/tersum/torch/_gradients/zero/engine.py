@@ -195,7 +195,9 @@ class Engine:
         local = HostSums(group, self._hosts, partitions.counters, modules, device, spec, limits)
         self._local, partitions.is_unfinished = local, lambda: bool(local.kept)
         partitions.keeps_sums = partitions.is_unfinished
-        partitions.at_close.callback(_devices.after_capture, local.close)
+        self._local_memory = contextlib.ExitStack()  # ZeRO 3 may free it before close().
+        self._local_memory.callback(_devices.after_capture, local.close)
+        partitions.at_close.callback(self._local_memory.close)
         self._complete_before("finalize_gradient_accumulation_boundary")
 
     def _complete_before(self, name: str) -> None:
@@ -228,6 +230,10 @@ class Engine:
         """Returns whether DeepSpeed says that more micro-batches will follow in this step."""
         return not (self._is_completing or self._engine.is_gradient_accumulation_boundary())
 
+    def _stays_in_host(self) -> bool:
+        """Returns whether local accumulation applies to this backward pass."""
+        return self._is_early()
+
     def _begin_sum(
         self, parameter: Any, gradient: Tensor, deliver: Callable[[dict[Any, Tensor]], None]
     ) -> tuple[Tensor, bool]:
@@ -239,7 +245,7 @@ class Engine:
         """
         local, name = self._local, self._names[parameter]
         dtype = self._optimizer.get_param_comm_dtype(parameter)
-        stays = local is not None and self._is_early() and local.takes([name])
+        stays = local is not None and self._stays_in_host() and local.takes([name])
         if local is None or not (stays or name in local.kept):
             values = self._division.begin(gradient, dtype, self._sums.device)
         else:

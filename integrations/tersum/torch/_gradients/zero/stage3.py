@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 
 from .... import _devices
+from ...._output import Log
+from ... import _groups
 from ..._counters import all_reduce_bytes
 from ..._deepspeed import bucket_method, partition_dtype, resize_buckets
 from ..local import VARIABLE
@@ -52,6 +54,9 @@ class Stage3(Engine):
     """
 
     _postponed: tuple[Any, Tensor] | None = None  # a parameter and its gradient
+    _is_mid_step = False  # The last backward pass was not the last micro-batch of its step.
+    _has_accumulated = False  # Some backward pass was not.
+    _has_early_access = False  # The program has accessed its local gradients after such a pass.
 
     def __init__(self, engine: Any, choice: Choice, weight_spec: str) -> None:
         """Attaches as Engine does, and replaces the optimizer's gradient reduction. Collective."""
@@ -96,6 +101,7 @@ class Stage3(Engine):
                     "micro-batch of a step: call safe_get_local_grad() and safe_set_local_grad() "
                     f"only after that one, or set {VARIABLE}=none"
                 )
+            self._has_early_access |= self._is_mid_step
             return original(*arguments, **keywords)
 
         wrappers: dict[str, Any] = {"zero_grad": zero_grad}
@@ -103,6 +109,34 @@ class Stage3(Engine):
         for name, wrapper in wrappers.items():
             wrapped = functools.partial(wrapper, getattr(self._optimizer, name))
             self.partitions.replace(self._optimizer, **{name: wrapped})
+
+    def _stays_in_host(self) -> bool:
+        """Returns whether local accumulation applies to this pass. A trial step does without it."""
+        return self.partitions.local_trial != "pending" and super()._stays_in_host()
+
+    def _step(self, *arguments: Any, **keywords: Any) -> None:
+        """Runs the optimizer step as Engine does, and then ends a trial of local accumulation.
+
+        It is collective, because a program may read its local gradients on only one rank.
+        """
+        super()._step(*arguments, **keywords)
+        self._is_mid_step = False
+        is_on_trial = self._local is not None and self.partitions.local_trial == "pending"
+        if not (is_on_trial and self._has_accumulated):
+            return
+        accesses = torch.tensor([int(self._has_early_access)], device="cpu")
+        _groups.all_reduce(self._backend, accesses)
+        if not accesses:
+            self.partitions.local_trial = "passed"
+            return
+        self._local, self.partitions.local_trial = None, ""
+        self._local_memory.close()
+        if self._backend.rank() == 0:
+            Log().warning(
+                "tersum: the program accesses its local gradients between micro-batches, so they "
+                "are reduced after every micro-batch, as with %s=none",
+                VARIABLE,
+            )
 
     @staticmethod
     def _is_busy(parameter: Any) -> bool:
@@ -215,6 +249,8 @@ class Stage3(Engine):
     def _end_backward(self) -> None:
         """Waits for all sums, gives them to DeepSpeed, and then runs its own gradient epilogue."""
         self._passes.end()
+        self._is_mid_step = self._is_early()
+        self._has_accumulated |= self._is_mid_step
         self._take_postponed()
         self._finish_locally()
         self._window.finish()
