@@ -16,7 +16,6 @@ into host memory before it is sharded.
 from __future__ import annotations
 
 import argparse
-import codecs
 import contextlib
 import json
 import os
@@ -51,13 +50,16 @@ def read_text(file: Path | None) -> str:
         text = "\n\n".join(pydoc_data.topics.topics.values())
         return "\n".join(dict.fromkeys(" ".join(part.split()) for part in text.split("\n\n")))
     try:
-        data = file.read_bytes()
-        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return data.decode("utf-16" if is_wide else "utf-8-sig").replace("\r\n", "\n")
+        text = file.read_text(encoding="utf-8-sig")
     except OSError as error:
         raise SystemExit(f"Cannot read {file}: {error.strerror}. Each host needs it.") from None
     except UnicodeError:
         raise SystemExit(f"{file} is not plain text in UTF-8: convert it first.") from None
+    if "\0" in text:
+        raise SystemExit(
+            f"{file} contains NUL bytes, so it is binary, UTF-16 or UTF-32: convert it to UTF-8."
+        )
+    return text
 
 
 def load(name: str) -> Any:

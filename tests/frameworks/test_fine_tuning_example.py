@@ -64,11 +64,18 @@ def test_the_saved_model_has_learnt_the_text_and_is_still_tied(tmp_path):
     assert saved(held_out, labels=held_out).loss.item() == pytest.approx(losses["after"], abs=0.02)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_text_keeps_its_lines_and_spaces(tmp_path, encoding, newline):
     (tmp_path / "text").write_text(LINES * 2, encoding, newline=newline)
     assert example().read_text(tmp_path / "text") == LINES * 2
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le"])
+def test_a_text_with_nul_bytes_is_refused(tmp_path, encoding):
+    (tmp_path / "text").write_text("ASCII without a byte order mark is valid UTF-8.", encoding)
+    with pytest.raises(SystemExit, match="NUL bytes" if encoding.endswith("e") else "UTF-8"):
+        example().read_text(tmp_path / "text")
 
 
 def test_a_text_that_cannot_serve_is_refused_with_the_reason(tmp_path):
