@@ -58,7 +58,23 @@ TEST(SavedTable, MayHaveRowsThatAreNoGradients) {
            "# NAME,Numel,Gap (us)\nhead,4096000,0.5\nbody,512,1500\n",
        })
     EXPECT_EQ(rows_of(text), kStep) << text;
-  EXPECT_EQ(rows_of("name,numel,gap_us\nhead,8,0\ntotal,4,0\n").size(), 2u);  // not the sum
+}
+
+TEST(SavedTable, NeverTakesARowNamedTotalForAGradient) {
+  for (const char* text : {
+           "name,numel,gap_us\nTotal,4096512,1500.5\nhead,4096000,0.5\nbody,512,1500\n",
+           "name,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\nTOTAL:,4.10E+06,1500\n",
+           "name,numel,gap_us\nhead,4096000,0.5\nbody,512,1500\ntotal,4097024,1600\n",
+           "name,numel,gap_us\nhead,4096000,0.5\nSubtotal,4096000,\nbody,512,1500\nSum,#REF!\n",
+           "row,name,numel,gap_us\nTotal,,5,5\n1,head,4096000,0.5\n2,body,512,1500\n",
+       }) {
+    EXPECT_EQ(rows_of(text), kStep) << text;
+    std::string remark;
+    parse_table(text, "step.csv", false, &remark);
+    EXPECT_THAT(remark, testing::HasSubstr("is a total, and is left out")) << text;
+  }
+  EXPECT_EQ(rows_of("name,numel,gap_us,op\ntotal.weight,8,0,sum\nhead,4,0,sum\n").size(), 2u);
+  expect_refusal("name,numel,gap_us\nTotal,8,0\n", "step.csv");
 }
 
 TEST(SavedTable, MayEndWithATotalInAnyLanguage) {

@@ -1,6 +1,7 @@
 #include "src/tools/plan/table.hpp"
 
 #include <algorithm>
+#include <array>
 #include <cctype>
 #include <cmath>
 #include <numeric>
@@ -33,6 +34,13 @@ std::vector<std::string> column_names(const CsvRow& row) {
     if (name.ends_with('_')) name.pop_back();
   }
   return names;
+}
+
+/// Whether a cell, in the spelling of column_names(), labels a row of totals.
+bool says_total(std::string_view name) {
+  constexpr auto kLabels = std::to_array<std::string_view>(
+      {"total", "totals", "grand_total", "subtotal", "total_params", "total_parameters", "sum"});
+  return std::ranges::contains(kLabels, name);
 }
 
 bool has_digit(const std::string& cell) {
@@ -144,12 +152,23 @@ std::size_t Table::column(const std::string& name) const {
   return static_cast<std::size_t>(std::ranges::find(header_, name) - header_.begin());
 }
 
-std::string Table::drop_total(const std::vector<NumberColumn>& columns) {
+std::string Table::drop_totals(std::size_t name_column, const std::vector<NumberColumn>& columns) {
+  std::string remark;
+  std::erase_if(rows_, [&](const CsvRow& row) {
+    // A spreadsheet puts the label into the first column, even if the names are in another one.
+    const bool has_name = name_column < row.cells.size() && !row.cells[name_column].empty();
+    const std::size_t label = has_name ? name_column : 0;
+    if (!says_total(column_names(row)[label])) return false;
+    remark += (remark.empty() ? path_ + ", line " : "; line ") + std::to_string(row.line) +
+              ": the row '" + excerpt(row.cells[label]) + "' is a total, and is left out";
+    return true;
+  });
+  return remark.empty() ? drop_last_if_sum(columns) : remark;
+}
+
+std::string Table::drop_last_if_sum(const std::vector<NumberColumn>& columns) {
   if (rows_.size() < 2 || !ends_with_sum(rows_, columns.front(), 0)) return {};
   const CsvRow& last = rows_.back();
-  const auto says_total = [](const std::string& name) {
-    return name == "total" || name == "totals" || name == "grand_total" || name == "sum";
-  };
   const auto fits = [&](const NumberColumn& column) {
     return last.cells.size() <= column.index || last.cells[column.index].empty() ||
            ends_with_sum(rows_, column, kRoundingOfTimes);

@@ -37,10 +37,11 @@ class Table {
 
   /// The rows below the header.
   const std::vector<CsvRow>& rows() const noexcept { return rows_; }
-  /// Leaves the last row out if it is a total: it has the sums of at least three rows in all
-  /// `columns`, or it is called "Total" or "Sum" and has that of the first. Error if it has the
-  /// sums of just two rows. Returns a line for the user if it drops or doubts the row, or else "".
-  std::string drop_total(const std::vector<NumberColumn>& columns);
+  /// Drops every row that is named "Total", "Sum" or the like, whatever its position and numbers.
+  /// If there is none, it drops a last row that has the sums of at least three rows in all
+  /// `columns`, and throws if that row has the sums of just two. Returns a message for the user if
+  /// it drops or doubts a row, and otherwise "".
+  std::string drop_totals(std::size_t name_column, const std::vector<NumberColumn>& columns);
   /// Error unless every row has `count` cells or more.
   void require_cells(std::size_t count) const;
   /// By row, the numbers in `columns`. Error if a cell holds none, or could mean two numbers.
@@ -52,6 +53,7 @@ class Table {
  private:
   void find_header(std::string_view text, const std::vector<std::string>& known_columns);
   void read_rows(std::string_view text);
+  std::string drop_last_if_sum(const std::vector<NumberColumn>& columns);
 
   std::string path_, needed_;
   char separator_ = ',';

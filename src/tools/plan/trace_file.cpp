@@ -57,7 +57,7 @@ std::vector<TracedGradient> layers_of(Table& table, const Format& format, std::s
   std::vector<Table::NumberColumn> columns{{table.column(format.size), whole ? 1 : 0, whole}};
   for (const auto* pass : {&format.backward, &format.forward})
     for (const std::string& time : *pass) columns.push_back({table.column(time)});
-  const std::string of_total = table.drop_total(columns);
+  const std::string of_total = table.drop_totals(name, columns);
   if (remark != nullptr) *remark = of_total;
   table.require_cells(
       1 + std::max(name, std::ranges::max(columns, {}, &Table::NumberColumn::index).index));
