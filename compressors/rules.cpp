@@ -43,6 +43,7 @@ CompressorRules::CompressorRules(std::string default_spec, std::string rules, st
     throw Error(Code::InvalidArgument,
                 "the compressor rules have " + std::to_string(rules.size()) +
                     " bytes, and the limit is 16 MiB; use patterns with '*'");
+  std::ranges::replace(rules, '\n', ';');
   std::size_t number = 0;
   for (const std::string_view rule : split(rules, ';')) {
     if (rule.empty()) continue;  // a trailing ';' is fine

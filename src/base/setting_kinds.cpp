@@ -108,6 +108,17 @@ std::optional<std::string> text_problem(const SettingRow& row, const std::string
   return std::nullopt;
 }
 
+/// Puts rules on one line. A line break separates two rules, as ';' does.
+std::string rules_spelling(std::string_view text) {
+  std::string rules;
+  for (const std::string_view line : compressors::split(text, '\n')) {
+    if (line.empty()) continue;
+    if (!rules.empty()) rules += rules.ends_with(';') ? " " : "; ";
+    rules += compressors::with_plain_blanks(line);
+  }
+  return rules;
+}
+
 std::string without_blanks(std::string_view text) {
   return boost::erase_all_copy(compressors::with_plain_blanks(text), " ");
 }
@@ -281,7 +292,7 @@ std::string spelling_of(const SettingRow& row, const std::string& typed) {
     case SettingKind::Spec:
       return is_off ? "none" : spec_spelling(text);
     case SettingKind::Rules:
-      return is_off ? "" : compressors::with_plain_blanks(text);
+      return is_off ? "" : rules_spelling(text);
     case SettingKind::Algorithm:
       return compressors::lower_case(without_blanks(text));
     case SettingKind::Ports: {

@@ -194,6 +194,11 @@ TEST(Rules, FirstMatchWins) {
   EXPECT_EQ(chosen(rules, "conv.weight"), "qint:bits=4,block=512,rounding=nearest");
 }
 
+TEST(Rules, LineBreaksSeparateRulesAsSemicolonsDo) {
+  EXPECT_EQ(CompressorRules("qint", "*.bias=none\r\n\n  *.w=bf16;\nhead=fp16\n", 0).rules(),
+            "*.bias=none; *.w=bf16; head=fp16");
+}
+
 TEST(Rules, SmallAndNonFloatGradientsAreLeftAlone) {
   const CompressorRules rules("sign", "*=sign", 4096);
   EXPECT_EQ(chosen(rules, "x", 1023), "none");

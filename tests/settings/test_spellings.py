@@ -38,7 +38,10 @@ SPELLINGS = {
         **{"Preset:Lean": "preset:lean", "TopK:K=5+EF": "topk:k=5+ef"},
         **{"None": "none", "off": "none", "0": "none"},
     },
-    "COMPRESSOR_RULES": {"Head.*=FP16;\r\n*=none": "Head.*=FP16;  *=none"},
+    "COMPRESSOR_RULES": {
+        "Head.*=FP16;\r\n*=none": "Head.*=FP16; *=none",
+        "Head.*=FP16\r\n\n  *=none\n": "Head.*=FP16; *=none",
+    },
     "JOB": {"Nightly": "Nightly"},
     "TRACE": {"Traces": "Traces", "0": ""},
     "AUTO": {"PRESET:LEAN": "preset:lean", "None": "none"},

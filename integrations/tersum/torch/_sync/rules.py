@@ -8,7 +8,12 @@ from ..._names import pattern_of
 
 
 def with_rules(method: str, rules: Mapping[str, str] | None) -> str:
-    """Returns the method's spec with the rules appended as ";pattern=compressor"."""
+    """Returns the method's spec with the rules appended as ";pattern=compressor".
+
+    Line breaks between the spec's own rules become ";".
+    """
+    head, separator, own = method.partition(";")
+    method = head + separator + own.replace("\n", ";")
     return ";".join([method, *(f"{pattern}={spec}" for pattern, spec in (rules or {}).items())])
 
 
