@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
+from torch.utils.hooks import unserializable_hook
 
 from . import _torch_private
 from ._arrays import Array
@@ -188,13 +189,35 @@ def sparse_on(
     return torch.sparse_coo_tensor(*parts, device=device, is_coalesced=True, check_invariants=False)
 
 
-def on_gradient(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> Any:
-    """Registers hook(parameter) to run after each accumulation of a gradient into its .grad.
+class GradientHook:
+    """A post-accumulate hook that runs after the program's own, even those registered later.
 
-    The parameter may be frozen at present. Returns a handle whose remove() removes the hook.
+    The program's hooks then see and edit the local gradient before it is sent, as under DDP. A hook
+    on the AccumulateGrad node would do that too, but Module.to() replaces that node.
     """
-    with trainable(parameter):
-        return parameter.register_post_accumulate_grad_hook(hook)
+
+    def __init__(self, parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
+        """Calls hook(parameter) after each accumulation. The parameter may be frozen at present."""
+        with trainable(parameter):
+            self._after = parameter.register_post_accumulate_grad_hook(hook)
+            self._before = parameter.register_hook(unserializable_hook(lambda _: self._move_last()))
+
+    @property
+    def is_last(self) -> bool:
+        """Whether no hook follows. FSDP2 calls the hooks itself, in the order of registration."""
+        return bool(next(reversed(self._after.hooks_dict_ref() or {}), None) == self._after.id)
+
+    def _move_last(self) -> None:
+        """Moves the hook behind all others. It runs just before the gradient is accumulated."""
+        hooks = self._after.hooks_dict_ref()
+        if hooks and not self.is_last:
+            # Autograd reads the underlying dict, whose order move_to_end() does not change.
+            hooks[self._after.id] = hooks.pop(self._after.id)
+
+    def remove(self) -> None:
+        """Removes the hook."""
+        self._before.remove()
+        self._after.remove()
 
 
 def can_be_trained(parameter: torch.Tensor) -> bool:

@@ -106,6 +106,24 @@ class Optimizer(unittest.TestCase):
     def copies(self):
         return [parameter.detach().clone() for parameter in self.model.parameters()]
 
+    def test_later_hooks_edit_the_local_gradient_before_one_exchange(self):
+        optimizer = self.distributed()
+
+        def clamp(parameter):
+            parameter.grad.clamp_(-0.05, 0.05)
+
+        for parameter in self.model.parameters():
+            parameter.register_post_accumulate_grad_hook(clamp)
+        for step in 1, 2:
+            before = self.copies()
+            every = zip(*(gradients_of(self.model, rank) for rank in range(SIZE)))
+            expected = [torch.stack(parts).clamp(-0.05, 0.05).mean(0) for parts in every]
+            backward(self.model)
+            optimizer.step()
+            optimizer.zero_grad()
+            self.assert_moved_by(before, expected)
+            self.assertEqual(optimizer.statistics()["steps"], step)
+
     def test_steps_with_the_average(self):
         for options in (
             {},

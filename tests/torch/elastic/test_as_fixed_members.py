@@ -73,6 +73,35 @@ def test_momentum_and_warm_ups_give_the_numbers_of_fixed_members(job):
         torch.testing.assert_close(elastic, fixed, msg=lambda text, m=method: f"{m}: {text}")
 
 
+def clamped_in_hooks(host, kind):
+    """Returns the weights with hooks that are registered before compress(), and after it."""
+
+    def clamp(parameter):
+        parameter.grad.clamp_(-0.01, 0.01)
+
+    results = []
+    for is_late in False, True:
+        model = host.model(kind)
+        job = host.elastic(model, optimizer := sgd(model))
+        if is_late:
+            tt.compress(model, "none")
+        for parameter in model.parameters():
+            parameter.register_post_accumulate_grad_hook(clamp)
+        if not is_late:
+            tt.compress(model, "none")
+        for indices in job.batches(range(12), 1, shuffle=False):
+            step(model, optimizer, indices)
+        job.close()
+        results.append(shards(model))
+    return results
+
+
+@pytest.mark.parametrize(("kind", "ranks"), [("plain", 1), ("fsdp", 2)])
+def test_later_hooks_edit_the_local_gradient_before_it_is_sent(job, kind, ranks):
+    for early, late in run(job, clamped_in_hooks, kind, ranks=ranks):
+        assert torch.equal(early, late)
+
+
 def short_of_samples(host):
     """Each pass has two batches for all members, and a third for one. Then the optimizer steps."""
     results = []

@@ -59,11 +59,26 @@ def test_a_sparse_gradient_has_the_entries_with_any_nonzero_element(dimensions):
 
 def test_a_hook_on_a_frozen_parameter_runs_once_that_is_unfrozen():
     parameter, seen = nn.Parameter(torch.ones(1), False), []
-    _tensors.on_gradient(parameter, lambda one: seen.append(one.grad.item()))
+    _tensors.GradientHook(parameter, lambda one: seen.append(one.grad.item()))
     assert not parameter.requires_grad
     for _ in range(2):
         (3 * parameter.requires_grad_()).sum().backward()
     assert seen == [3, 6]
+
+
+def test_a_gradient_hook_follows_later_hooks_and_outlives_a_change_of_dtype():
+    layer, seen = nn.Linear(1, 1, bias=False), []
+    hook = _tensors.GradientHook(layer.weight, lambda one: seen.append(one.grad.item()))
+    layer.double()
+
+    def clamp(parameter):
+        parameter.grad.clamp_(max=2)
+
+    layer.weight.register_post_accumulate_grad_hook(clamp)
+    (3 * layer.weight).sum().backward()
+    hook.remove()
+    layer.weight.sum().backward()
+    assert seen == [2]
 
 
 def test_a_guard_sees_keywords_and_leaves_subclasses_and_earlier_guards_alone():

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.weak import TensorWeakRef
 
-from ..._tensors import can_be_trained, guard, on_gradient, release
+from ..._tensors import GradientHook, can_be_trained, guard, release
 from ..._torch_private import has_aliases, version_of
 from .._host.early import Backward, Site
 from .._host.sources import Source
@@ -44,7 +44,7 @@ class _Watch:
         if parameter.grad is not None:
             self._seen = _Seen(parameter.grad)
             self._seen.touch()
-        on_gradient(parameter, self._arrive)
+        GradientHook(parameter, self._arrive)
 
     def _arrive(self, parameter: torch.Tensor) -> None:
         self.passes += 1

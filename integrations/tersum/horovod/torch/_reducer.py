@@ -117,7 +117,7 @@ class Reducer(reducer.Reducer):
                 other._give_up(parameter)
             self.names.setdefault(parameter, f"allreduce.noname.added.{len(self.names)}")
             self.group_of[parameter] = (parameter,)
-            self.hooks[parameter] = _tensors.on_gradient(
+            self.hooks[parameter] = _tensors.GradientHook(
                 parameter, lambda p: (call := hook()) and call(p)
             )
         _reducers.add(self)

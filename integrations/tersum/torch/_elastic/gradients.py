@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch_private
-from ..._tensors import digests_of
+from ..._tensors import GradientHook, digests_of
 from .average import ElasticAverager
 from .state import Progress
 from .steps import Steps
@@ -97,7 +97,8 @@ class ElasticGradients:
         self._unsynced_batches = 0  # batches under no_sync() since the last exchange
         self._is_ddp_no_sync = False  # DDP's own no_sync() is active.
         self._scale = 1.0  # the loss scale when the batch began
-        self._hooks = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in self._names]
+        self._gradient_hooks = {p: GradientHook(p, self._on_gradient) for p in self._names}
+        self._hooks: list[Any] = list(self._gradient_hooks.values())
         self._hooks += [o.register_step_pre_hook(self._on_step) for o in steps.state.optimizers]
         self._hooks += [o.register_step_post_hook(self._stepped) for o in steps.state.optimizers]
 
@@ -146,7 +147,7 @@ class ElasticGradients:
             if not self._arrivals:  # Queuing twice puts it after DDP's and FSDP's callbacks.
                 _torch_private.after_backward(lambda: _torch_private.after_backward(self._finish))
             self._arrivals[parameter] += 1
-            if parameter in self._early:
+            if parameter in self._early and self._gradient_hooks[parameter].is_last:
                 self._submit(parameter)
 
     def _submit(self, parameter: Tensor) -> None:
