@@ -77,9 +77,12 @@ def _checked(compressor: str | None) -> str | None:
 def _require_known_callers() -> None:
     """Raises ImportError if torchft lacks the functions that we look for on the call stack.
 
-    Without them, LocalSGD's weights would be mistaken for gradients.
+    Without them, the gradients of DDP and DiLoCo would not be compressed.
     """
-    callers = (local_sgd, "LocalSGD", "sync"), (ddp, "DistributedDataParallel", "_comm_hook")
+    callers = [
+        (local_sgd, "_StreamingDiLoCoFragment", "_average_grads"),
+        (ddp, "DistributedDataParallel", "_comm_hook"),
+    ]
     for module, kind, name in callers:
         function: Any = inspect.unwrap(getattr(getattr(module, kind, None), name, None) or print)
         is_there = getattr(function, "__globals__", None) is vars(module)
@@ -107,12 +110,19 @@ def _is_called_by(module: ModuleType, function: str) -> bool:
     return False
 
 
+def _is_called_for_gradients() -> bool:
+    """Returns whether one of torchft's DDP wrappers, or its DiLoCo, is making this all-reduce."""
+    callers = (ddp, "_comm_hook"), (ddp, "post_grad_hook"), (local_sgd, "_average_grads")
+    return any(_is_called_by(*caller) for caller in callers)
+
+
 @functools.cache
-def _warn_of_local_sgd() -> None:
-    """Warns, once per process, that the weights of LocalSGD are sent uncompressed."""
+def _warn_of_unknown_caller() -> None:
+    """Says, once per process, why a large all-reduce is sent uncompressed."""
     _log.warning(
-        "tersum: torchft's LocalSGD averages weights, which compression would damage, so they are "
-        "sent uncompressed. DiLoCo averages weight updates, which are compressed"
+        "tersum: a large all-reduce is sent uncompressed, because it does not come from torchft's "
+        "DDP or DiLoCo and may hold weights. If it holds gradients, as under HSDP, start it inside "
+        "`with group.compressed():`"
     )
 
 
@@ -234,9 +244,9 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
     """A replacement for torchft's ProcessGroupGloo or ProcessGroupNCCL that can compress.
 
     timeout: the limit for each configure() and each collective. A dead rank is noticed at once.
-    compressor: a stateless spec such as "preset:lean", the same on all replicas. It applies to
-        allreduce() with SUM or AVG on 1024 or more elements of float32, bfloat16 or float16, except
-        for parameters and the weights of LocalSGD. See also uncompressed().
+    compressor: a stateless spec such as "preset:lean", the same on all replicas. It applies to the
+        all-reduces of torchft's DDP and DiLoCo, and to those inside compressed(), if they sum or
+        average 1024 or more elements of float32, bfloat16 or float16.
 
     It accepts CPU and GPU tensors. Waiting blocks the host even for GPU tensors, so that a failure
     can be raised as an exception. Raises tersum.InvalidArgument if the compressor is invalid or
@@ -267,7 +277,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         self._compressor = _checked(compressor)
         self._quorum: _Quorum | None = None
         self._was_aborted = False
-        self._uncompressed_depth = 0
+        self._compressed_depth = self._uncompressed_depth = 0
         self._counters: Counter[str] = Counter()
 
     def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
@@ -291,8 +301,8 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
     def allreduce(self, tensors: list[Tensor], opts: object) -> dist.Work:
         """Starts an in-place all-reduce, and returns its Work. `opts` is or holds the ReduceOp.
 
-        With a compressor, a sum or average of one large tensor that looks like a gradient is
-        compressed. On a GPU, the first such call may block until all replicas have made it.
+        With a compressor, a sum or average of one large gradient is compressed. On a GPU, the first
+        such call may block until all replicas have made it.
 
         A call from torchft's DDP hook blocks until it has ended, and reports a failure through
         errored(). Raises DistBackendError if the group is not configured, except in that hook after
@@ -315,7 +325,7 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         """Starts an in-place all-reduce, counts it for statistics(), and returns its Work.
 
         It is compressed if there is a compressor, `options` asks for SUM or AVG, and the tensor
-        looks like a gradient. Raises DistBackendError if the group is not configured.
+        is a gradient. Raises DistBackendError if the group is not configured.
         """
         quorum = self._quorum
         if quorum is None:
@@ -344,11 +354,11 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
         return work
 
     def _are_gradients(self, tensors: list[Tensor]) -> bool:
-        """Guesses whether these are gradients to compress. All replicas get the same answer.
+        """Returns whether these are gradients to compress. All replicas get the same answer.
 
         That takes a single plain, dense tensor of 1024 or more fp32, bf16 or fp16 elements, without
-        requires_grad. It is False inside uncompressed(), and in LocalSGD.sync(), where it warns
-        once.
+        requires_grad. It must come from torchft's DDP or DiLoCo, or from inside compressed(), and
+        not from inside uncompressed(). Any other caller gets one warning.
         """
         if len(tensors) != 1:
             return False
@@ -358,10 +368,28 @@ class ProcessGroupTersum(process_group.ProcessGroupWrapper):
             return False
         if tensor.numel() < _FEWEST_ELEMENTS or self._uncompressed_depth:
             return False
-        if _is_called_by(local_sgd, "sync"):
-            _warn_of_local_sgd()
-            return False
-        return True
+        if self._compressed_depth or _is_called_for_gradients():
+            return True
+        _warn_of_unknown_caller()
+        return False
+
+    @contextlib.contextmanager
+    def compressed(self) -> Iterator[None]:
+        """Marks the all-reduces that any thread starts inside the context as those of gradients.
+
+        Use it on all replicas alike, and never around an average of weights. uncompressed() takes
+        precedence over it.
+
+        Example:
+
+            with group.compressed():
+                manager.allreduce(parameter.grad).wait()
+        """
+        self._compressed_depth += 1
+        try:
+            yield
+        finally:
+            self._compressed_depth -= 1
 
     @contextlib.contextmanager
     def uncompressed(self) -> Iterator[None]:

@@ -10,12 +10,9 @@ from rank_processes import run_ranks
 
 torchft = pytest.importorskip("torchft")
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(
-        hasattr(torchft.process_group, "ReconfigureOptions"), reason="it has no configure()"
-    ),
-]
+pytestmark = pytest.mark.skipif(
+    hasattr(torchft.process_group, "ReconfigureOptions"), reason="it has no configure()"
+)
 
 LONG = datetime.timedelta(seconds=60)
 FINE = 1 + 2**-12  # The compressor "fp16" rounds this to 1.
@@ -74,7 +71,8 @@ def calls(me, port):
     with pytest.raises(dist.DistBackendError, match="not configured"):
         from_ddp_hook(group, torch.ones(4))
     group.configure(f"127.0.0.1:{port}/first", "replica", me.rank, 3)
-    check_choice_and_counters(group)
+    with group.compressed():
+        check_choice_and_counters(group)
     before = group.statistics()
     dist.barrier()
     group.configure(f"127.0.0.1:{port}/second", "replica", me.rank, 3)
@@ -98,6 +96,31 @@ def calls(me, port):
         group.shutdown()
 
 
+def averages_weights(me, port):
+    from tersum.torchft import ProcessGroupTersum
+
+    group = ProcessGroupTersum(LONG, "fp16")
+    group.configure(f"127.0.0.1:{port}/weights", "replica", me.rank, 2)
+    layer = torch.nn.Linear(1024, 1, bias=False)
+    torch.nn.init.constant_(layer.weight, FINE)
+    group.allreduce([layer.weight.data], options("AVG")).wait()
+    assert layer.weight.unique() == FINE
+    assert from_ddp_hook(group, torch.full((1024,), FINE))[0].unique() == 2
+    manager = types.SimpleNamespace(
+        allreduce=lambda tensor: group.allreduce([tensor], options("SUM")).wait()
+    )
+    torchft.ddp.PureDistributedDataParallel(manager, layer)(torch.full((1024,), FINE)).backward()
+    assert layer.weight.grad.unique() == 2
+    dist.barrier()
+    group.shutdown()
+
+
+def test_weights_that_the_program_averages_stay_exact_while_gradients_are_compressed():
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    run_ranks(averages_weights, store.port, ranks=2, backend="gloo")
+
+
+@pytest.mark.long
 def test_only_large_sums_are_compressed_and_the_hook_of_ddp_never_raises_a_failure():
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     run_ranks(calls, store.port, ranks=3, backend="gloo")

@@ -168,14 +168,15 @@ def change_by_local_sgd(me, manager):
     return weights_of(model) - weights_of(network())
 
 
-def gradients_by_hsdp(me, manager, replicas):
+def gradients_by_hsdp(me, manager, group, replicas):
     """With the hook that torchtitan sets."""
     model, mesh = network(me.device), dist.init_device_mesh(me.device.type, (1,))
     for module in model[0], model[2], model:
         torch.distributed.fsdp.fully_shard(module, mesh=mesh)
         module.set_all_reduce_hook(lambda own: dist.all_reduce(own, dist.ReduceOp.AVG, replicas))
     manager.start_quorum()
-    loss_of(model, me.rank, device=me.device).backward()
+    with group.compressed():
+        loss_of(model, me.rank, device=me.device).backward()
     assert manager.should_commit()
     return torch.cat([one.grad.to_local().flatten().cpu() for one in model.parameters()])
 
@@ -205,7 +206,7 @@ def other_loops(me, folder):
         replicas = torchft.process_group.ManagedProcessGroup(manager)
         replicas.register("replicas")
         for loop in (
-            lambda: gradients_by_hsdp(me, manager, replicas),
+            lambda: gradients_by_hsdp(me, manager, group, replicas),
             lambda: change_by_diloco(me, manager),
             lambda: change_by_diloco(me, manager, use_bucketization=True),
         ):
@@ -233,7 +234,9 @@ def failures(me, port):
     values = torch.randn(8192, generator=torch.Generator().manual_seed(0))
 
     def start(count=8192):
-        return group.allreduce([values[:count].to(me.device, copy=True)], dist.AllreduceOptions())
+        with group.compressed():
+            own = values[:count].to(me.device, copy=True)
+            return group.allreduce([own], dist.AllreduceOptions())
 
     def configure():
         dist.barrier()
