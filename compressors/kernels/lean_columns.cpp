@@ -13,8 +13,6 @@
 // These must come second.
 #include <hwy/highway.h>
 
-#include "compressors/kernels/simd-inl.hpp"
-
 HWY_BEFORE_NAMESPACE();
 namespace tersum::compressors::HWY_NAMESPACE {
 namespace {
@@ -30,29 +28,54 @@ constexpr std::size_t kRowsAtOnce = 4;
 
 using Sums = std::array<std::array<float, kStrip>, kSums>;
 
-/// Adds the finite magnitudes of kRows rows to `sums`, one row after the other.
+/// Adds the squares of kRows rows to `sums`, one row after the other.
 template <std::size_t kRows>
-HWY_INLINE void add_rows(const float* first, std::size_t stride, float* sums, std::size_t count) {
-  for_each_vector(count, [=](auto d, std::size_t i) HWY_ATTR {
-    auto sum = hn::LoadU(d, sums + i);
+HWY_INLINE void add_rows(const float* __restrict first, std::size_t stride, float* __restrict sums,
+                         std::size_t count) {
+  for (std::size_t i = 0; i < count; ++i) {
+    float sum = sums[i];
 #pragma GCC unroll 4
-    for (std::size_t row = 0; row < kRows; ++row)
-      sum = hn::Add(sum, finite_or_zero(d, hn::Abs(hn::LoadU(d, first + row * stride + i))));
-    hn::StoreU(sum, d, sums + i);
-  });
+    for (std::size_t row = 0; row < kRows; ++row) sum += lean::square_of(first[row * stride + i]);
+    sums[i] = sum;
+  }
 }
 
-/// Writes the words of the `count` columns from `column` on, which share a base, and returns that
-/// base. `sums` has zeros behind them.
-HWY_INLINE std::byte write_words(const Sums& sums, std::uint32_t column, std::uint32_t count,
-                                 std::byte* words) {
+/// The columns that share a base.
+struct Group {
+  std::array<float, kBaseColumns> squares;
+  std::array<std::int32_t, kBaseColumns> bulks;
+  lean::ColumnGroup sums;
+
+  lean::Column operator[](std::size_t c) const { return {squares[c], bulks[c]}; }
+};
+
+/// Returns the group that begins at `column`. `sums` has zeros behind its last column.
+HWY_INLINE Group group_at(const Sums& sums, std::size_t column) {
+  Group group;
+  for (std::size_t c = 0; c < kBaseColumns; ++c) {
+    const std::size_t at = column + c;
+    const auto own = lean::Column::of(sums[0][at], sums[1][at], sums[2][at], sums[3][at]);
+    group.squares[c] = own.squares;
+    group.bulks[c] = own.bulk;
+    group.sums.count += own.count();
+    group.sums.excess += own.excess();
+  }
+  auto squares = group.squares;
+#pragma GCC unroll 5
+  for (std::size_t distance = kBaseColumns / 2; distance > 0; distance /= 2)
+    for (std::size_t c = 0; c < distance; ++c) squares[c] += squares[c + distance];
+  group.sums.squares = squares[0];
+  return group;
+}
+
+/// Writes the words of a group with `count` columns, and returns its base.
+HWY_INLINE std::byte write_words(const Group& group, std::uint32_t count, std::byte* words) {
+  const std::int32_t mean_excess = group.sums.mean_of(group.sums.excess);
+  const std::int32_t mean_squares = group.sums.mean_squares();
   std::array<std::uint32_t, kBaseColumns> exponents;
   std::uint32_t largest = 0;
-  for (std::uint32_t c = 0; c < kBaseColumns; ++c) {
-    std::uint32_t own[kSums];
-    for (std::size_t i = 0; i < kSums; ++i)
-      own[i] = std::bit_cast<std::uint32_t>(sums[i][column + c]);
-    exponents[c] = lean::exponent_for(own);
+  for (std::size_t c = 0; c < kBaseColumns; ++c) {
+    exponents[c] = lean::exponent_for(group[c], mean_excess, mean_squares);
     largest = std::max(largest, exponents[c]);
   }
   const std::uint32_t base = lean::base_for(largest);
@@ -89,7 +112,7 @@ void measure_columns(std::span<const float> input, const lean::Layout& layout, s
                   std::min<std::size_t>(width, in_last_row - strip));
     for (std::uint32_t c = 0; c < width; c += kBaseColumns)
       bases[(strip + c) / kBaseColumns] =
-          write_words(sums, c, std::min(kBaseColumns, width - c),
+          write_words(group_at(sums, c), std::min(kBaseColumns, width - c),
                       words + (strip + c) / kWordColumns * sizeof(std::uint32_t));
   }
 }

@@ -8,6 +8,8 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "compressors/wire/lean_math.hpp"
+
 namespace tersum::compressors::lean {
 
 /// Rows of a tile. It equals the size of a block, so no block reaches across two tiles.
@@ -24,19 +26,73 @@ constexpr std::size_t bases_for(std::uint32_t columns) noexcept {
   return (columns + kBaseColumns - 1) / kBaseColumns;
 }
 
-/// A column has so many sums of finite magnitudes. Row r of a tile goes into sum r modulo this.
+/// Number of partial sums of squares per column. Row r of a tile goes into sum r modulo this.
 inline constexpr std::size_t kSums = 4;
 
-/// Returns the exponent for a column whose sums are the fp32 numbers with these bits. The mean of
-/// the bits is about that of the logarithms, so one row that is far above the others cannot impose
-/// its own pattern on them. Sums of zero count as the largest one. Divided by that scale, every
-/// mean from 2^-78 to 2^48 comes near 2^48.
-constexpr std::uint32_t exponent_for(const std::uint32_t (&sums)[kSums]) noexcept {
-  std::uint32_t largest = 0, mean = 0;
-  for (const std::uint32_t sum : sums) largest = sum > largest ? sum : largest;
-  for (const std::uint32_t sum : sums) mean += (sum == 0 ? largest : sum) / std::uint32_t{kSums};
-  const std::uint32_t nearest = (mean + 0x400000U) >> 23;
-  return nearest <= 48 ? 1 : nearest >= 48 + 127 ? 127 : nearest - 48;
+/// Returns an element's term in these sums. Inf and NaN count as zero. The magnitude is clamped to
+/// [2^-63, 2^56], so that no square is denormal and no sum overflows.
+constexpr float square_of(float x) noexcept {
+  constexpr std::int32_t kMin = (127 - 63) << 23, kMax = (127 + 56) << 23;
+  const std::int32_t magnitude = bits_of(x) & kMagnitudeMask;
+  const std::int32_t finite = magnitude < kInfinityBits ? magnitude : 0;
+  const float clamped = float_of(min_of(max_of(finite, kMin), kMax));
+  return clamped * clamped;
+}
+
+/// The statistics of one column in a tile. The bit pattern of a positive float serves as its
+/// logarithm, with 2^23 units for each factor of two.
+struct Column {
+  float squares = 0;
+  /// The logarithm of the smallest partial sum that has a nonzero element, or 0 if none has. A few
+  /// large rows do not affect it.
+  std::int32_t bulk = 0;
+
+  static constexpr Column of(float a, float b, float c, float d) noexcept {
+    static_assert(kSums == 4);
+    constexpr std::int32_t kOnlyZeros = (127 - 120) << 23;
+    const auto log = [](float sum) {
+      return bits_of(sum) < kOnlyZeros ? kInfinityBits : bits_of(sum);
+    };
+    const std::int32_t smallest = min_of(min_of(log(a), log(b)), min_of(log(c), log(d)));
+    return {(a + b) + (c + d), smallest == kInfinityBits ? 0 : smallest};
+  }
+
+  /// The column's terms in the sums of a ColumnGroup. A column of zeros has none.
+  constexpr std::int32_t count() const noexcept { return bulk != 0 ? 1 : 0; }
+  constexpr std::int32_t excess() const noexcept {
+    return bulk != 0 ? (bits_of(squares) - bulk) / std::int32_t{kBaseColumns} : 0;
+  }
+};
+
+/// Sums over the 32 columns that share a base. `squares` is added pairwise, at distances 16 to 1.
+struct ColumnGroup {
+  float squares = 0;
+  std::int32_t count = 0, excess = 0;
+
+  /// Returns the mean of a sum whose terms were divided by 32.
+  constexpr std::int32_t mean_of(std::int32_t sum) const noexcept {
+    return sum / max_of(count, 1) * std::int32_t{kBaseColumns};
+  }
+  constexpr std::int32_t mean_squares() const noexcept {
+    return bits_of(squares / static_cast<float>(max_of(count, 1)));
+  }
+};
+
+/// Returns the biased exponent of a column's scale.
+///
+/// The scale is never below the column's norm, and exceeds it only up to the group's mean norm. So
+/// the scales of a group have at most twice its squared norm before rounding, which bounds the
+/// error. Within these limits the scale follows the bulk of the column. Otherwise one large row
+/// would impose its random pattern on all other rows.
+///
+/// Scaling brings norms up to 2^48 near 2^48, and leaves larger ones unchanged.
+constexpr std::uint32_t exponent_for(const Column& column, std::int32_t mean_excess,
+                                     std::int32_t mean_squares) noexcept {
+  constexpr std::int32_t kFactorOfTwo = 1 << 23;
+  const std::int32_t lifted =
+      mean_excess + min_of(column.bulk + kFactorOfTwo, mean_squares - mean_excess);
+  const std::int32_t nearest = max_of(bits_of(column.squares), lifted) >> 24;  // of the root
+  return static_cast<std::uint32_t>(min_of(nearest + 64 - 48, 127));
 }
 
 /// Returns the base of the columns whose largest exponent is `largest`.

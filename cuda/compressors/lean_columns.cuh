@@ -30,7 +30,7 @@ __device__ inline void measure_group(const void* input, const lean::Layout& layo
   float sums[lean::kSums] = {};
   const auto add = [&](int row, float value) {
     float& sum = sums[row % lean::kSums];
-    sum = __fadd_rn(sum, fabsf(finite_or_zero(value)));
+    sum = __fadd_rn(sum, lean::square_of(value));
   };
   std::size_t at = column < columns ? tile * size + column : end;
   for (; at + (kLoadsInFlight - 1) * std::size_t{columns} < end; at += kLoadsInFlight * columns) {
@@ -46,8 +46,15 @@ __device__ inline void measure_group(const void* input, const lean::Layout& layo
       if (at + i * columns < end) add(i, element_at<kType>(input, at + i * columns));
   }
 
+  const auto own = lean::Column::of(sums[0], sums[1], sums[2], sums[3]);
+  lean::ColumnGroup all{own.squares, own.count(), own.excess()};
+  for (int lanes = 16; lanes > 0; lanes /= 2) {
+    all.squares += __shfl_xor_sync(kAllLanes, all.squares, lanes);
+    all.count += __shfl_xor_sync(kAllLanes, all.count, lanes);
+    all.excess += __shfl_xor_sync(kAllLanes, all.excess, lanes);
+  }
   const std::uint32_t exponent =
-      lean::exponent_for({bits_of(sums[0]), bits_of(sums[1]), bits_of(sums[2]), bits_of(sums[3])});
+      lean::exponent_for(own, all.mean_of(all.excess), all.mean_squares());
   std::uint32_t largest = exponent;
   for (int lanes = 1; lanes < 32; lanes *= 2)
     largest = max(largest, __shfl_xor_sync(kAllLanes, largest, lanes));

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <limits>
 #include <string>
+#include <vector>
 
 #include "conformance/compressors_support.hpp"
 
@@ -57,6 +58,42 @@ TEST(LeanColumns, AnOutlierRowGivesTheOtherRowsLittleMoreNoise) {
   double error = 0;
   for (std::size_t i = kColumns; i < x.size(); ++i) error += std::pow(found[i] - x[i], 2);
   EXPECT_LT(error / static_cast<double>(x.size() - kColumns), 0.02);
+}
+
+/// Matrices with 64 rows and `columns` columns, in which a column's mean says little about it.
+std::vector<Floats> spiky_matrices(std::uint32_t columns) {
+  const std::size_t count = std::size_t{64} * columns;
+  std::vector<Floats> all(4, gaussian(count, 5));
+  for (std::size_t i = 0; i < count; ++i) {
+    const std::size_t row = i / columns, column = i % columns;
+    all[0][i] *= row == 3 ? 100.0F : 1e-36F;                   // a confident softmax
+    all[1][i] *= row == column % 64 || column == 0 ? 1 : 1e-9F;  // rarely active columns
+    all[2][i] *= row == 5 || column % 64 == 5 ? 300.0F : 1;    // an outlier row and column
+    all[3][i] *= column == 0 ? 1e6F : row == column % 64 ? 1.0F : 0.0F;
+  }
+  return all;
+}
+
+TEST(LeanColumns, ScalesNeverMakeTheErrorMuchLarger) {
+  const Floats normal = gaussian(6400, 1);
+  for (const char* spec : kAllWidths) {
+    const auto compressor = make_compressor(spec);
+    const double usual =
+        squared_distance(round_trip(*compressor, normal), normal) / squared_norm(normal);
+    for (const std::uint32_t columns : {64U, 100U}) {
+      for (const Floats& x : spiky_matrices(columns)) {
+        double scaled = 0, unscaled = 0;
+        for (std::uint64_t step = 0; step < 20; ++step) {
+          scaled +=
+              squared_distance(round_trip(*compressor, x, {.step = step, .columns = columns}), x);
+          unscaled += squared_distance(round_trip(*compressor, x, {.step = step}), x);
+        }
+        // Zeros get no noise, so the unscaled error of a sparse matrix can be far below the usual.
+        EXPECT_LT(scaled, 4 * std::max(unscaled, 20 * usual * squared_norm(x)))
+            << spec << ", " << columns;
+      }
+    }
+  }
 }
 
 TEST(LeanColumns, EachElementIsRightOnAverage) {

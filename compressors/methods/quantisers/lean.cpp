@@ -4,8 +4,8 @@
 // Columns    A rotation spreads the noise of a large element over its whole block, and Adam then
 //            holds the small ones back. So each column of a matrix is first divided by a power of
 //            two that follows its size in a tile of 64 rows, and multiplied by it after decoding.
-//            That size is the geometric mean of four sums of finite magnitudes, each over every
-//            fourth row, in fp32 and in their order. No draw enters it, so it adds no bias.
+//            That size follows the column's norm, as lean_columns.hpp explains. It does not depend
+//            on the random numbers, so it adds no bias.
 //
 // Operator   With 3 bits or more the rotated block gets a subtractive dither.
 //            y = H (r x / 64) for a block x, padded with zeros: r are random signs, H is the
