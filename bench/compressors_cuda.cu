@@ -15,7 +15,8 @@
 // that; a quarter; cubes of normal numbers. "slowest" is then the slowest step, and "missed" counts
 // the steps in which topk's guess from the step before was of no use.
 //
-// Methods with fused kernels also get lines for fp32 and bf16 with the bytes that they read and write
+// Methods with fused kernels also get lines for fp32 and bf16 and several row lengths, with
+// the bytes that they read and write
 // in a second, and the share that this is of the memory's nominal bandwidth.
 #include <cuda_runtime.h>
 
@@ -215,20 +216,22 @@ class Workbench {
   }
 
   /// Prints the bandwidth of the fused calls on a matrix, if `spec` has them.
-  void print_fused(const std::string& spec, DType dtype) {
+  void print_fused(const std::string& spec, DType dtype, std::uint32_t columns) {
     const auto coder = DeviceCompressor::make(*make_compressor(spec));
     if (!coder->is_fused()) return;
     constexpr std::size_t kRanks = 4;
-    constexpr std::uint32_t kColumns = 4096;
-    const std::size_t payload = coder->payload_room(count_, kColumns);
+    const std::size_t payload = coder->payload_room(count_, columns);
     const std::size_t stride = (payload + 255) / 256 * 256;
     const std::size_t array = count_ * element_bytes(dtype);
+    const auto encode = [&](const void* input, DType type, std::uint32_t rank, std::byte* out) {
+      const DeviceCompressor::FusedInput part{input, count_, {.rank = rank, .columns = columns}, out};
+      coder->compress_parts(stream_, {&part, 1}, type);
+    };
     std::vector<DeviceBuffer> inboxes;
     for (int t = 0; t < turns_; ++t) {
       inboxes.emplace_back(kRanks * stride);
       for (std::uint32_t rank = 0; rank < kRanks; ++rank)
-        coder->compress(stream_, gradient(t), DType::Float32, count_,
-                        {.rank = rank, .columns = kColumns}, inboxes.back().data() + rank * stride);
+        encode(gradient(t), DType::Float32, rank, inboxes.back().data() + rank * stride);
     }
     const auto inbox = [&](int i) { return inboxes[static_cast<std::size_t>(i % turns_)].data(); };
     // Each gradient's memory takes the next one's numbers as bf16. The last has no next one.
@@ -238,7 +241,8 @@ class Workbench {
           gradient(t + 1), reinterpret_cast<std::uint16_t*>(gradient(t)), count_);
     }
     const DecodeStatus status(stream_);
-    std::printf("#   %s, %s:", spec.c_str(), std::string(to_string(dtype)).c_str());
+    std::printf("#   %s, %s, %u columns:", spec.c_str(), std::string(to_string(dtype)).c_str(),
+                columns);
     const auto print = [&](const char* name, std::size_t bytes,
                            const std::function<void(int)>& work) {
       const double rate =
@@ -246,17 +250,14 @@ class Workbench {
       std::printf("  %s %.0f GB/s (%.0f %%)", name, rate * 1e-3,
                   100 * rate / nominal_bytes_per_us());
     };
-    print("encode", array + payload, [&](int i) {
-      coder->compress(stream_, gradient(i % arrays), dtype, count_, {.columns = kColumns}, inbox(i));
-    });
-    print("decode", array + payload, [&](int i) {
-      coder->decompress_to(stream_, {.first = inbox(i), .columns = kColumns}, gradient(i), dtype,
-                           count_, status);
-    });
-    print("mean of 4", array + kRanks * payload, [&](int i) {
-      coder->decompress_to(stream_, {inbox(i), kRanks, stride, kRanks, false, kColumns},
-                           gradient(i), dtype, count_, status);
-    });
+    const auto decode = [&](int i, std::size_t payloads) {
+      const DeviceCompressor::FusedOutput part{inbox(i), gradient(i), nullptr, count_, columns};
+      coder->decompress_parts(stream_, {&part, 1},
+                              {dtype, payloads, stride, static_cast<float>(payloads)}, status);
+    };
+    print("encode", array + payload, [&](int i) { encode(gradient(i % arrays), dtype, 0, inbox(i)); });
+    print("decode", array + payload, [&](int i) { decode(i, 1); });
+    print("mean of 4", array + kRanks * payload, [&](int i) { decode(i, kRanks); });
     std::printf("\n");
     status.fetch(stream_);
     stream_.synchronize();
@@ -437,7 +438,9 @@ int run(const Options& options) {
     for (const std::string& spec : options.specs) {
       rows.push_back(bench.measure(spec));
       print_row(rows.back(), options.shift);
-      for (const DType dtype : {DType::Float32, DType::BFloat16}) bench.print_fused(spec, dtype);
+      for (const std::uint32_t columns : {4096U, 0U, 1000U, 1001U})
+        for (const DType dtype : {DType::Float32, DType::BFloat16})
+          bench.print_fused(spec, dtype, columns);
     }
   }
   if (!options.json.empty()) write_json(options, found[0].name, rows);

@@ -16,6 +16,8 @@ target_compile_definitions(tersum_compressors PUBLIC "HWY_DISABLED_TARGETS=(${un
 # Mixes the steps of vectors that go side by side; g++ would finish one after the other.
 set_source_files_properties(kernels/codes.cpp kernels/small_floats.cpp PROPERTIES
   COMPILE_OPTIONS "$<$<CXX_COMPILER_ID:GNU>:-fschedule-insns>")
+# Lets g++ vectorize loops that select between floating-point results. It changes no value.
+set_source_files_properties(kernels/lean.cpp kernels/lean_columns.cpp PROPERTIES COMPILE_OPTIONS -fno-trapping-math)
 # g++ 12 can optimise a loop's addresses into offsets from null. It then takes the function for one without effects, and
 # silently drops its calls.
 set_property(SOURCE ${kernels} APPEND PROPERTY COMPILE_OPTIONS "$<$<CXX_COMPILER_ID:GNU>:-fno-delete-null-pointer-checks>")

@@ -102,7 +102,7 @@ std::vector<CompressorEntry> built_in() {
        "integers with a scale per block; bits=2..8 (4), block (512), rounding=nearest|stochastic",
        make_qint},
       {"lean", wire_id::kLean,
-       "rotated blocks of 64, after a scale for each column; zeros stay; bits=1..4|8 (4)", make_lean},
+       "unbiased blocks of 64, after a scale for each column; zeros stay; bits=1..4|8 (4)", make_lean},
       {"sign", wire_id::kSign, "sign and mean magnitude per block; block (512)", make_sign},
       {"fp8", wire_id::kFp8, "8-bit floats with a scale per block; format=e4m3|e5m2, block (512)",
        make_fp8},

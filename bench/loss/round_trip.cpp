@@ -20,7 +20,7 @@ extern "C" __attribute__((visibility("default"))) int tersum_round_trip(
     if (compressor->make_state(1) || compressor->traits().aggregation != Aggregation::Recompress)
       throw Error(Code::InvalidArgument, "give a quantiser without state, such as preset:lean");
     const Gradient gradient{.key = "", .count = count, .shape = {shape, shape + dimensions}};
-    const std::uint32_t columns = columns_at(matrices_in(gradient, *compressor), 0);
+    const std::uint32_t columns = matrix_at(matrices_in(gradient, *compressor), 0).columns;
     if (rank == kReducerRank && compressor->reducer()) compressor = compressor->reducer();
     thread_local std::vector<std::byte> room;
     room.resize(std::max(room.size(), compressor->payload_room(count, columns)));

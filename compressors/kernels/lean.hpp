@@ -18,7 +18,7 @@ struct LeanRun {
   const float* factors;
 };
 
-/// Writes the words and steps of `input` into the payload's body.
+/// Writes the codes and the metadata of `input` into the payload's body.
 void encode_lean(std::span<const float> input, const LeanRun& run, std::byte* body);
 
 /// The way back, to `output` or with `adds` onto it. Any bytes are a valid body.

@@ -52,19 +52,21 @@ struct Group {
 /// Returns the group that begins at `column`. `sums` has zeros behind its last column.
 HWY_INLINE Group group_at(const Sums& sums, std::size_t column) {
   Group group;
+  std::int32_t count = 0, logs = 0, excess = 0;
   for (std::size_t c = 0; c < kBaseColumns; ++c) {
     const std::size_t at = column + c;
     const auto own = lean::Column::of(sums[0][at], sums[1][at], sums[2][at], sums[3][at]);
     group.squares[c] = own.squares;
     group.bulks[c] = own.bulk;
-    group.sums.count += own.count();
-    group.sums.excess += own.excess();
+    count += own.count();
+    logs += own.log();
+    excess += own.excess();
   }
   auto squares = group.squares;
 #pragma GCC unroll 5
   for (std::size_t distance = kBaseColumns / 2; distance > 0; distance /= 2)
     for (std::size_t c = 0; c < distance; ++c) squares[c] += squares[c + distance];
-  group.sums.squares = squares[0];
+  group.sums = {squares[0], count, logs, excess};
   return group;
 }
 
@@ -86,6 +88,15 @@ HWY_INLINE std::byte write_words(const Group& group, std::uint32_t count, std::b
     store(words, first / kWordColumns, word);
   }
   return static_cast<std::byte>(base);
+}
+
+/// Returns the word of a group in a thin matrix.
+HWY_INLINE std::uint32_t thin_word(const Group& group) {
+  const std::int32_t mean_log = group.sums.mean_of(group.sums.logs);
+  std::uint32_t word = 0;
+  for (std::uint32_t c = 0; c < kBaseColumns; ++c)
+    word |= (lean::is_small(group[c], mean_log) ? 1U : 0U) << c;
+  return word;
 }
 
 }  // namespace
@@ -110,24 +121,40 @@ void measure_columns(std::span<const float> input, const lean::Layout& layout, s
     if (in_last_row > strip)
       add_rows<1>(start(row), 0, sums[row % kSums].data(),
                   std::min<std::size_t>(width, in_last_row - strip));
-    for (std::uint32_t c = 0; c < width; c += kBaseColumns)
-      bases[(strip + c) / kBaseColumns] =
-          write_words(group_at(sums, c), std::min(kBaseColumns, width - c),
-                      words + (strip + c) / kWordColumns * sizeof(std::uint32_t));
+    for (std::uint32_t c = 0; c < width; c += kBaseColumns) {
+      const Group group = group_at(sums, c);
+      if (layout.is_thin())
+        store(words, (strip + c) / kBaseColumns, thin_word(group));
+      else
+        bases[(strip + c) / kBaseColumns] =
+            write_words(group, std::min(kBaseColumns, width - c),
+                        words + (strip + c) / kWordColumns * sizeof(std::uint32_t));
+    }
   }
 }
 
-void read_factors(const std::byte* words, const std::byte* bases, std::uint32_t columns,
-                  bool inverts, float* __restrict factors) {
-  for (std::uint32_t first = 0; first < columns; first += kWordColumns) {
+void read_factors(const std::byte* body, const lean::Layout& layout, std::size_t tile, bool inverts,
+                  float* __restrict factors) {
+  const std::byte* const words = body + layout.scale_words_at(tile);
+  const std::byte* const bases = body + layout.scale_bases_at(tile);
+  const auto factor_of = [inverts](std::uint32_t exponent) HWY_ATTR {
+    return std::bit_cast<float>((inverts ? lean::kExponentsOfOne - exponent : exponent) << 23);
+  };
+  const std::uint32_t columns = layout.columns;
+  if (layout.is_thin()) {
+    for (std::size_t first = 0; first < columns; first += kBaseColumns) {
+      const auto word = load<std::uint32_t>(words, first / kBaseColumns);
+      for (std::uint32_t c = 0; c < kBaseColumns; ++c)
+        factors[first + c] = factor_of(lean::thin_exponent_in(word, c));
+    }
+    return;
+  }
+  for (std::size_t first = 0; first < columns; first += kWordColumns) {
     const auto word = load<std::uint32_t>(words, first / kWordColumns);
     const auto base = std::to_integer<std::uint32_t>(bases[first / kBaseColumns]);
 #pragma GCC unroll 1
-    for (std::uint32_t c = 0; c < kWordColumns; ++c) {
-      const std::uint32_t exponent = lean::exponent_in(word, base, c);
-      factors[first + c] =
-          std::bit_cast<float>((inverts ? lean::kExponentsOfOne - exponent : exponent) << 23);
-    }
+    for (std::uint32_t c = 0; c < kWordColumns; ++c)
+      factors[first + c] = factor_of(lean::exponent_in(word, base, c));
   }
 }
 
@@ -150,9 +177,7 @@ void ColumnFactors::read(const std::byte* body, const lean::Layout& layout, std:
                          bool inverts) {
   const std::uint32_t columns = layout.columns;
   factors_.resize(std::max(factors_.size(), columns + lean::kBlock));
-  const std::byte* const words = body + layout.scale_words_at(tile);
-  const std::byte* const bases = body + layout.scale_bases_at(tile);
-  HWY_DYNAMIC_DISPATCH(read_factors)(words, bases, columns, inverts, factors_.data());
+  HWY_DYNAMIC_DISPATCH(read_factors)(body, layout, tile, inverts, factors_.data());
   for (std::size_t i = 0; i < lean::kBlock; ++i) factors_[columns + i] = factors_[i];
 }
 

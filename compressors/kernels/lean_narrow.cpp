@@ -142,7 +142,7 @@ struct Progress {
   std::uint32_t largest;
   float squares;
 
-  bool has_code() const { return largest != 0 && largest < lean::kNotFinite << 16; }
+  bool has_code() const { return largest != 0 && largest < narrow::kNotFinite << 16; }
 };
 
 /// Finds a block's largest magnitude and its zeros. `real` has a bit for each element that is no
@@ -224,10 +224,10 @@ void encode_batch(const float* x, std::size_t blocks, std::uint64_t real, const 
   }
   for (std::size_t b = 0; b < blocks; ++b)
     if (all[b].has_code()) rotate<kBits>(x + b * kBlock, places, all[b]);
-  std::byte* const steps = body + layout.steps_at();
+  std::byte* const steps = body + layout.metadata_at();
   for (std::size_t b = 0; b < blocks; ++b) {
     std::array<std::uint64_t, kBits> planes{};
-    std::uint32_t stored = all[b].largest == 0 ? 0 : lean::kPoisoned;
+    std::uint32_t stored = all[b].largest == 0 ? 0 : narrow::kPoisoned;
     if (all[b].zeros.flags != 0)
       stored = quantise<kBits>(all[b], all[b].zeros, planes);
     else if (all[b].has_code())
@@ -260,7 +260,7 @@ template <int kBits>
 HWY_INLINE void decode_block(const std::array<std::uint64_t, kBits>& planes, std::uint32_t stored,
                              const narrow::Draws& draws, const Places& places, float* out) {
   const std::uint32_t step = narrow::step_of(stored);
-  if (step == 0 || step >= lean::kNotFinite) {
+  if (step == 0 || step >= narrow::kNotFinite) {
     std::fill_n(out, kBlock, step == 0 ? 0.0F : std::numeric_limits<float>::quiet_NaN());
     return;
   }
@@ -271,7 +271,7 @@ HWY_INLINE void decode_block(const std::array<std::uint64_t, kBits>& planes, std
     const auto zeros = narrow::Zeros::read(stored, planes.back(), kBits, draws);
     dequantise<kBits>(planes, size, zeros, draws, places, out);
   }
-  if (step < lean::kHugeStep) return;
+  if (step < narrow::kHugeStep) return;
   constexpr float kMost = std::numeric_limits<float>::max();
   for (std::size_t i = 0; i < kBlock; ++i) out[i] = std::clamp(out[i], -kMost, kMost);
 }
@@ -291,7 +291,7 @@ template <int kBits>
 void decode_blocks(const std::byte* body, const kernels::LeanRun& run, std::span<float> output,
                    bool adds) {
   const Places places(run.seed);
-  const std::byte* const steps = body + run.layout.steps_at();
+  const std::byte* const steps = body + run.layout.metadata_at();
   for_each_block(output, run, adds, [&](std::size_t block, float* out) HWY_ATTR {
     decode_block<kBits>(load<std::array<std::uint64_t, kBits>>(body, block),
                         load<std::uint16_t>(steps, block), narrow::Draws::of(run.seed, block),

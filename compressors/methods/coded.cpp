@@ -100,7 +100,9 @@ class Coded : public Compressor, public SecondStage, public HasRecipe {
     if (payload.size() < kHeaderBytes) return payload;
     auto header = load<PayloadHeader>(payload.data());
     if ((header.flags & kCoded) == 0) return payload;
-    const auto body = checked_body(traits_, header.flags, count, header.body_bytes, payload);
+    CompressorTraits traits = traits_;
+    traits.wire_version = header.wire_version;  // The base decides which versions it decodes.
+    const auto body = checked_body(traits, header.flags, count, header.body_bytes, payload);
     const std::size_t most = base_->payload_room(count, columns) - kHeaderBytes;
     const std::size_t size = body.size() < kSizeBytes ? most + 1 : load<std::uint32_t>(body.data());
     if (size > most) refuse_payload(traits_, "the size of the coded body is wrong");

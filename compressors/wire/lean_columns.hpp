@@ -3,6 +3,7 @@
 //
 // A column's scale in a tile is a power of two of at most 1, so no decoded element can overflow by
 // it. Its biased exponent is the sum of a base, which 32 columns share, and 4 bits of its own.
+// A thin matrix can afford only one bit per column, which selects the scale 1 or 1/8.
 #pragma once
 
 #include <cstddef>
@@ -14,6 +15,10 @@ namespace tersum::compressors::lean {
 
 /// Rows of a tile. It equals the size of a block, so no block reaches across two tiles.
 inline constexpr std::size_t kTileRows = 64;
+/// A matrix with fewer rows is thin.
+inline constexpr std::size_t kMinRowsForExponents = 16;
+/// The small columns of a thin matrix have the scale 2^-kThinOctaves.
+inline constexpr std::uint32_t kThinOctaves = 3;
 /// Columns that share a word of 4 bits each, and columns that share a base.
 inline constexpr std::uint32_t kWordColumns = 8, kBaseColumns = 32;
 /// The bits of a stored base that count. With them no exponent leaves its byte.
@@ -50,15 +55,19 @@ struct Column {
   static constexpr Column of(float a, float b, float c, float d) noexcept {
     static_assert(kSums == 4);
     constexpr std::int32_t kOnlyZeros = (127 - 120) << 23;
-    const auto log = [](float sum) {
+    const auto log_of = [](float sum) {
       return bits_of(sum) < kOnlyZeros ? kInfinityBits : bits_of(sum);
     };
-    const std::int32_t smallest = min_of(min_of(log(a), log(b)), min_of(log(c), log(d)));
+    const std::int32_t smallest =
+        min_of(min_of(log_of(a), log_of(b)), min_of(log_of(c), log_of(d)));
     return {(a + b) + (c + d), smallest == kInfinityBits ? 0 : smallest};
   }
 
   /// The column's terms in the sums of a ColumnGroup. A column of zeros has none.
   constexpr std::int32_t count() const noexcept { return bulk != 0 ? 1 : 0; }
+  constexpr std::int32_t log() const noexcept {
+    return bulk != 0 ? bits_of(squares) / std::int32_t{kBaseColumns} : 0;
+  }
   constexpr std::int32_t excess() const noexcept {
     return bulk != 0 ? (bits_of(squares) - bulk) / std::int32_t{kBaseColumns} : 0;
   }
@@ -67,7 +76,7 @@ struct Column {
 /// Sums over the 32 columns that share a base. `squares` is added pairwise, at distances 16 to 1.
 struct ColumnGroup {
   float squares = 0;
-  std::int32_t count = 0, excess = 0;
+  std::int32_t count = 0, logs = 0, excess = 0;
 
   /// Returns the mean of a sum whose terms were divided by 32.
   constexpr std::int32_t mean_of(std::int32_t sum) const noexcept {
@@ -93,6 +102,17 @@ constexpr std::uint32_t exponent_for(const Column& column, std::int32_t mean_exc
       mean_excess + min_of(column.bulk + kFactorOfTwo, mean_squares - mean_excess);
   const std::int32_t nearest = max_of(bits_of(column.squares), lifted) >> 24;  // of the root
   return static_cast<std::uint32_t>(min_of(nearest + 64 - 48, 127));
+}
+
+/// Returns the bit of a column in a thin matrix. It is set if the column's norm is below 0.42 times
+/// the geometric mean of its group, unless scaling could overflow.
+constexpr bool is_small(const Column& column, std::int32_t mean_log) noexcept {
+  return bits_of(column.squares) < min_of(mean_log - (5 << 22), (127 + 112) << 23);
+}
+
+/// Reads the exponent of a column in a thin matrix from the word of its group.
+constexpr std::uint32_t thin_exponent_in(std::uint32_t word, std::uint32_t column) noexcept {
+  return 127 - kThinOctaves * (word >> column % kBaseColumns & 1U);
 }
 
 /// Returns the base of the columns whose largest exponent is `largest`.

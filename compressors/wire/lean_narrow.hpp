@@ -13,6 +13,13 @@
 
 namespace tersum::compressors::lean::narrow {
 
+/// The metadata of a block is its step, in bf16. This bit of it says that the block has zeros.
+inline constexpr std::uint32_t kMasked = 0x8000;
+/// The step of a block with an infinity or a NaN. All from kNotFinite on decode to NaN.
+inline constexpr std::uint32_t kPoisoned = 0x7fc0, kNotFinite = 0x7f80;
+/// 2^113. With smaller steps no decoded element overflows.
+inline constexpr std::uint32_t kHugeStep = (127 + 113) << 7;
+
 /// The Lloyd-Max levels of 2 bits for normal numbers, and the level of a sign alone.
 inline constexpr float kSmall = 0.4528F, kLarge = 1.5104F, kMiddle = 0.7979F;
 /// A coordinate is large if its square is above this share of the block's sum of squares.

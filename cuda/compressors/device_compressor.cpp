@@ -65,13 +65,12 @@ void DeviceCompressor::check_count(std::size_t count, std::uint32_t columns) con
   }
 }
 
-void DeviceCompressor::compress(StreamView, const void*, DType, std::size_t, const SliceContext&,
-                                std::byte*) const {
+void DeviceCompressor::compress_parts(StreamView, std::span<const FusedInput>, DType) const {
   throw Error(Code::Unsupported, spec_ + " has no fused kernels; give compress() fp32");
 }
 
-void DeviceCompressor::decompress_to(StreamView, const Sum&, void*, DType, std::size_t,
-                                     const DecodeStatus&) const {
+void DeviceCompressor::decompress_parts(StreamView, std::span<const FusedOutput>, const Sum&,
+                                        const DecodeStatus&) const {
   throw Error(Code::Unsupported, spec_ + " has no fused kernels; call decompress()");
 }
 

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <limits>
 #include <memory>
 #include <span>
 #include <string>
@@ -102,35 +103,53 @@ class DeviceCompressor {
                   std::span<std::byte> workspace, const DecodeStatus& status,
                   bool add = false) const;
 
-  /// True if the two calls below work; otherwise they throw Error Unsupported. Each is then one kernel
-  /// that reads or writes fp32, fp16 or bf16 itself, and needs neither state nor workspace. Arrays
-  /// are aligned to their element; 16 bytes is faster. Error InvalidArgument for other dtypes.
+  /// True if the two calls below work; otherwise they throw Error Unsupported. Their kernels read or
+  /// write fp32, fp16 or bf16 themselves, take dozens of parts in one launch, and need neither state
+  /// nor workspace. Arrays are aligned to their element; 16 bytes is faster. Error InvalidArgument
+  /// for other dtypes.
   virtual bool is_fused() const { return false; }
 
-  /// Writes the payload that compress() above writes for `input` [count], widened to fp32.
-  virtual void compress(StreamView stream, const void* input, DType dtype, std::size_t count,
-                        const SliceContext& context, std::byte* payload) const;
+  /// An array to encode, and the place of its payload.
+  struct FusedInput {
+    const void* input = nullptr;
+    std::size_t count = 0;
+    SliceContext context;
+    std::byte* payload = nullptr;
+    /// Elements that the array skips after each row of context.columns elements.
+    std::uint32_t row_gap = 0;
+  };
+  /// Writes the payload that compress() writes for each of the `parts`, widened to fp32.
+  virtual void compress_parts(StreamView stream, std::span<const FusedInput> parts,
+                              DType dtype) const;
 
-  /// What decompress_to() adds up.
+  /// A payload, and the array that it decodes to.
+  struct FusedOutput {
+    const std::byte* payload = nullptr;
+    void* output = nullptr;
+    /// If not null, the sum begins with this array. It has the gaps of the output, and may be it.
+    const void* addend = nullptr;
+    std::size_t count = 0;
+    std::uint32_t columns = 0;  ///< SliceContext::columns of the payload
+    std::uint32_t row_gap = 0;
+  };
+  /// What the parts of decompress_parts() have in common.
   struct Sum {
-    /// `payloads` payloads of payload_room() each. Each begins `stride` bytes after the one
-    /// before, which is a multiple of 16.
-    const std::byte* first = nullptr;
+    DType dtype = DType::Float32;
+    /// Each part has so many payloads, which are `stride` bytes apart. That is a multiple of 16.
     std::size_t payloads = 1;
     std::size_t stride = 0;
-    /// The number of ranks, for an average.
     float divisor = 1;
-    /// The sum begins with what the output holds.
-    bool add = false;
-    /// SliceContext::columns of the payloads.
-    std::uint32_t columns = 0;
+    /// Finite results are clamped to this magnitude before they are rounded to `dtype`.
+    float limit = std::numeric_limits<float>::infinity();
+    DType addend_dtype = DType::Float32;
+    float addend_divisor = 1;
   };
-  /// output [count] = (first payload + second + ...) / divisor, in this order and in fp32, then
-  /// rounded to `dtype`. These are the bits of decompress() for each payload, divide() and a cast,
-  /// but for which NaN it is. It needs no other context. If any payload is bad, `status` is set and the
-  /// output stays as it was.
-  virtual void decompress_to(StreamView stream, const Sum& sum, void* output, DType dtype,
-                             std::size_t count, const DecodeStatus& status) const;
+  /// output = (addend / addend_divisor + first payload + second + ...) / divisor for each part, in
+  /// this order and in fp32. The results are bitwise those of decompress() for each payload,
+  /// divide() and a cast, except for the bits of NaNs. If a part has a bad payload, `status` is set
+  /// and its output stays as it was.
+  virtual void decompress_parts(StreamView stream, std::span<const FusedOutput> parts,
+                                const Sum& sum, const DecodeStatus& status) const;
 
  protected:
   /// What compress() works on. residual and velocity are null where the method has none.

@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <string>
 
+#include "compressors/wire/lean_math.hpp"
 #include "cuda/compressors/codec.cuh"
 #include "cuda/core/kernels.hpp"
 #include "tersum/error.hpp"
@@ -109,13 +110,13 @@ struct Terms {
   int count;
 };
 
-__device__ float divided(float sum, float divisor) {
-  return divisor == 1 ? sum : __fdiv_rn(sum, divisor);
+__device__ float divided(float sum, float divisor, float limit) {
+  return compressors::lean::saturated(divisor == 1 ? sum : __fdiv_rn(sum, divisor), limit);
 }
 
 /// One tile per block.
 __global__ __launch_bounds__(kThreads) void gather_tiles(const __grid_constant__ Terms terms,
-                                                         DType dtype, float divisor,
+                                                         DType dtype, float divisor, float limit,
                                                          std::byte* output, DType output_dtype,
                                                          std::size_t count, bool aligned) {
   const std::size_t tile = std::size_t{blockIdx.x} * kTile;
@@ -129,14 +130,14 @@ __global__ __launch_bounds__(kThreads) void gather_tiles(const __grid_constant__
       for (int c = 0; c < kEach; ++c) sums[c] += x[c];
     }
 #pragma unroll
-    for (int c = 0; c < kEach; ++c) sums[c] = divided(sums[c], divisor);
+    for (int c = 0; c < kEach; ++c) sums[c] = divided(sums[c], divisor, limit);
     write8(output, output_dtype, i, sums);
     return;
   }
   for (std::size_t i = tile + threadIdx.x; i < count && i < tile + kTile; i += kThreads) {
     float sum = read(terms.data[0], dtype, i);
     for (int t = 1; t < terms.count; ++t) sum += read(terms.data[t], dtype, i);
-    write(output, output_dtype, i, divided(sum, divisor));
+    write(output, output_dtype, i, divided(sum, divisor, limit));
   }
 }
 
@@ -157,7 +158,7 @@ bool check_elements(const void* data, DType dtype) {
 }  // namespace
 
 void gather(StreamView stream, std::span<const void* const> terms, DType dtype, float divisor,
-            void* output, DType output_dtype, std::size_t count) {
+            void* output, DType output_dtype, std::size_t count, float limit) {
   if (terms.empty() || terms.size() > kMostTerms) {
     throw Error(Code::InvalidArgument, "gather: " + std::to_string(terms.size()) +
                                            " terms; it takes 1 to " + std::to_string(kMostTerms));
@@ -171,7 +172,7 @@ void gather(StreamView stream, std::span<const void* const> terms, DType dtype, 
   if (count == 0) return;
   const auto tiles = static_cast<unsigned>((count + kTile - 1) / kTile);
   gather_tiles<<<tiles, kThreads, 0, stream.get()>>>(
-      all, dtype, divisor, static_cast<std::byte*>(output), output_dtype, count, aligned);
+      all, dtype, divisor, limit, static_cast<std::byte*>(output), output_dtype, count, aligned);
   check_launch("gather");
 }
 

@@ -1,120 +1,143 @@
-// The scales of the columns of lean. One kernel writes them into the payload, and those of the
-// blocks read them there. compressors/kernels/lean_columns.cpp has the same sums for CPUs.
+// The column scales of lean. One kernel writes them into the payload, and the encoder and the
+// decoder read them there. compressors/kernels/lean_columns.cpp adds in the same order on CPUs.
 #pragma once
 
-#include "cuda/compressors/lean_tile.cuh"
+#include "cuda/compressors/lean_chunks.cuh"
 
-namespace tersum::gpu::lean_tile {
+namespace tersum::gpu::lean_kernels {
 
-/// Returns element `index` of an array, widened to fp32. It stays in the cache for the encoder.
-template <DType kType>
-__device__ inline float element_at(const void* array, std::size_t index) {
-  float x[2];
-  widen<kType>(static_cast<const typename Tile<kType>::Bits*>(array)[index], x);
-  return x[0];
+/// Returns the statistics of the `rows` elements that begin at `column` and are `stride` apart.
+template <DType kType, class Element>
+__device__ __forceinline__ lean::Column measure_column(const Element* column, std::uint32_t rows,
+                                                       std::uint32_t stride) {
+  constexpr std::uint32_t kLoadsInFlight = 32;
+  float sums[lean::kSums] = {};
+  const auto add = [&](std::uint32_t row, std::uint32_t bits) {
+    const float x = kType == DType::Float32 ? float_of(bits) : widen(bits, kType).x;
+    sums[row % lean::kSums] += lean::square_of(x);
+  };
+  for (; rows >= kLoadsInFlight; rows -= kLoadsInFlight, column += kLoadsInFlight * stride) {
+    std::uint32_t x[kLoadsInFlight];
+#pragma unroll
+    for (std::uint32_t i = 0; i < kLoadsInFlight; ++i) x[i] = column[i * stride];
+#pragma unroll
+    for (std::uint32_t i = 0; i < kLoadsInFlight; ++i) add(i, x[i]);
+  }
+  if (rows > 0) {
+    std::uint32_t x[kLoadsInFlight];
+#pragma unroll
+    for (std::uint32_t i = 0; i < kLoadsInFlight; ++i) x[i] = i < rows ? column[i * stride] : 0;
+#pragma unroll
+    for (std::uint32_t i = 0; i < kLoadsInFlight; ++i)
+      if (i < rows) add(i, x[i]);
+  }
+  return lean::Column::of(sums[0], sums[1], sums[2], sums[3]);
 }
 
-/// Writes the base and the words of group number `group` of the payload, whose columns are this
-/// warp's lanes. All lanes of the warp call it.
-template <DType kType>
-__device__ inline void measure_group(const void* input, const lean::Layout& layout,
-                                     std::uint32_t group, std::byte* body) {
+__device__ __forceinline__ lean::Column measure_column(const void* input, DType dtype,
+                                                       const Shape& shape, std::uint32_t tile,
+                                                       std::uint32_t column) {
+  const lean::Layout& layout = shape.layout;
+  if (column >= layout.columns) return {};
+  const std::uint32_t stride = layout.columns + shape.row_gap;
+  const std::size_t first_row = tile * lean::kTileRows, first = first_row * stride + column;
+  std::uint32_t rows = lean::kTileRows;
+  if (tile + 1 == layout.tile_count) {
+    const auto rest = static_cast<std::uint32_t>(layout.count - first_row * layout.columns);
+    rows = (rest + layout.columns - 1 - column) / layout.columns;
+  }
+  const auto* const halves = static_cast<const std::uint16_t*>(input) + first;
+  if (dtype == DType::BFloat16) return measure_column<DType::BFloat16>(halves, rows, stride);
+  if (dtype == DType::Float16) return measure_column<DType::Float16>(halves, rows, stride);
+  return measure_column<DType::Float32>(static_cast<const std::uint32_t*>(input) + first, rows,
+                                        stride);
+}
+
+/// Writes the scales of group number `group` of a payload, whose columns are the lanes of this
+/// warp. All lanes call it.
+__device__ __forceinline__ void measure_group(const void* input, DType dtype, const Shape& shape,
+                                              std::uint32_t group, std::byte* body) {
   static_assert(lean::kBaseColumns == 32);
-  constexpr int kLoadsInFlight = 16;
-  const std::uint32_t columns = layout.columns;
-  const auto groups = static_cast<std::uint32_t>(lean::bases_for(columns));
+  const lean::Layout& layout = shape.layout;
+  const auto groups = static_cast<std::uint32_t>(lean::bases_for(layout.columns));
   const std::uint32_t tile = group / groups, column = group % groups * 32 + threadIdx.x % 32;
   if (tile >= layout.tile_count) return;
-  const std::size_t size = lean::kTileRows * columns;
-  const std::size_t end = tile + 1 == layout.tile_count ? layout.count : (tile + 1) * size;
-  float sums[lean::kSums] = {};
-  const auto add = [&](int row, float value) {
-    float& sum = sums[row % lean::kSums];
-    sum = __fadd_rn(sum, lean::square_of(value));
+  const lean::Column own = measure_column(input, dtype, shape, tile, column);
+  const auto sum = [](std::int32_t term) {
+    return static_cast<std::int32_t>(warp_sum(static_cast<std::uint32_t>(term)));
   };
-  std::size_t at = column < columns ? tile * size + column : end;
-  for (; at + (kLoadsInFlight - 1) * std::size_t{columns} < end; at += kLoadsInFlight * columns) {
-    float x[kLoadsInFlight];
-#pragma unroll
-    for (int i = 0; i < kLoadsInFlight; ++i) x[i] = element_at<kType>(input, at + i * columns);
-#pragma unroll
-    for (int i = 0; i < kLoadsInFlight; ++i) add(i, x[i]);
+  lean::ColumnGroup all{own.squares, sum(own.count())};
+  auto* const words = reinterpret_cast<std::uint32_t*>(body + layout.scale_words_at(tile));
+  if (layout.is_thin()) {
+    const unsigned word =
+        __ballot_sync(kAllLanes, lean::is_small(own, all.mean_of(sum(own.log()))));
+    if (column % 32 == 0) words[column / 32] = word;
+    return;
   }
-  for (; at < end; at += lean::kSums * columns) {
-#pragma unroll
-    for (int i = 0; i < int{lean::kSums}; ++i)
-      if (at + i * columns < end) add(i, element_at<kType>(input, at + i * columns));
-  }
-
-  const auto own = lean::Column::of(sums[0], sums[1], sums[2], sums[3]);
-  lean::ColumnGroup all{own.squares, own.count(), own.excess()};
-  for (int lanes = 16; lanes > 0; lanes /= 2) {
+  for (int lanes = 16; lanes > 0; lanes /= 2)
     all.squares += __shfl_xor_sync(kAllLanes, all.squares, lanes);
-    all.count += __shfl_xor_sync(kAllLanes, all.count, lanes);
-    all.excess += __shfl_xor_sync(kAllLanes, all.excess, lanes);
-  }
   const std::uint32_t exponent =
-      lean::exponent_for(own, all.mean_of(all.excess), all.mean_squares());
-  std::uint32_t largest = exponent;
-  for (int lanes = 1; lanes < 32; lanes *= 2)
-    largest = max(largest, __shfl_xor_sync(kAllLanes, largest, lanes));
-  const std::uint32_t base = lean::base_for(largest);
+      lean::exponent_for(own, all.mean_of(sum(own.excess())), all.mean_squares());
+  const std::uint32_t base = lean::base_for(warp_max(exponent));
   std::uint32_t word = lean::part_of_word(exponent, base, column);
   for (int lanes = 1; lanes < int{lean::kWordColumns}; lanes *= 2)
     word |= __shfl_xor_sync(kAllLanes, word, lanes);
-  if (column >= columns || column % lean::kWordColumns != 0) return;
-  auto* const words = reinterpret_cast<std::uint32_t*>(body + layout.scale_words_at(tile));
+  if (column >= layout.columns || column % lean::kWordColumns != 0) return;
   words[column / lean::kWordColumns] = word;
   if (column % 32 == 0) body[layout.scale_bases_at(tile) + column / 32] = std::byte(base);
 }
 
-/// Multiplies this lane's block by the scales of its columns, or by their inverses. It may use the
-/// lane's row of `stage`.
-template <bool kInverts>
-__device__ __forceinline__ void scale_columns(const std::byte* body, const lean::Layout& layout,
-                                              std::size_t block, Stage& stage, float (&x)[kBlock]) {
-  static_assert(lean::kTileRows == kBlock);  // So a tile has as many blocks as columns.
-  const std::uint32_t columns = layout.columns, index = static_cast<std::uint32_t>(block);
-  const std::uint32_t tile =
-      min(index / columns, static_cast<std::uint32_t>(layout.tile_count - 1));
-  std::uint32_t column = index % columns * kBlock % columns;
-  const auto* const words =
-      reinterpret_cast<const std::uint32_t*>(body + layout.scale_words_at(tile));
-  const auto* const bases =
-      reinterpret_cast<const std::uint8_t*>(body + layout.scale_bases_at(tile));
-  constexpr std::uint32_t kEachByte = 0x01010101u;
-  std::uint32_t exponents[kBlock / 4];  // a byte for each place
-  if (columns % kBlock == 0) {
-#pragma unroll
-    for (int i = 0; i < 4; ++i) {
-      const uint2 pair = reinterpret_cast<const uint2*>(words + column / lean::kWordColumns)[i];
-      const std::uint32_t base = (bases[column / 32 + i / 2] & lean::kBaseMask) * kEachByte;
-      const std::uint32_t halves[4] = {pair.x, pair.x >> 4, pair.y, pair.y >> 4};
-#pragma unroll
-      for (int j = 0; j < 4; ++j) exponents[4 * i + j] = base + (halves[j] & 15 * kEachByte);
-    }
-  } else {  // Registers cannot be indexed in a loop, so the bytes go through shared memory.
-    auto* const row = reinterpret_cast<std::uint8_t*>(stage.pieces[threadIdx.x % 32]);
-#pragma unroll 4
-    for (int i = 0; i < kBlock; ++i) {
-      row[i] = static_cast<std::uint8_t>(
-          lean::exponent_in(words[column / lean::kWordColumns], bases[column / 32], column));
-      column = column + 1 == columns ? 0 : column + 1;
-    }
-#pragma unroll
-    for (int i = 0; i < 4; ++i) {
-      const uint4 piece = stage.pieces[threadIdx.x % 32][i];
-      const std::uint32_t four[4] = {piece.x, piece.y, piece.z, piece.w};
-#pragma unroll
-      for (int j = 0; j < 4; ++j) exponents[4 * i + j] = four[j];
-    }
-  }
-#pragma unroll
-  for (int i = 0; i < kBlock; ++i) {
-    const std::uint32_t four =
-        kInverts ? lean::kExponentsOfOne * kEachByte - exponents[i / 4] : exponents[i / 4];
-    x[i] = __fmul_rn(x[i], float_of((four >> i % 4 * 8 & 0xffu) << 23));
-  }
-}
+/// The exponents of the scales of a chunk, one in each byte.
+struct Scales {
+  std::uint32_t halves[2] = {0x7f7f7f7f, 0x7f7f7f7f};
 
-}  // namespace tersum::gpu::lean_tile
+  /// Reads those of the eight columns from 8 * `word` on.
+  static __device__ __forceinline__ Scales of_word(const std::byte* body,
+                                                   const lean::Layout& layout, std::uint32_t tile,
+                                                   std::uint32_t word) {
+    constexpr std::uint32_t kEachByte = 0x01010101;
+    const std::byte* const words = body + layout.scale_words_at(tile);
+    if (layout.is_thin()) {
+      const auto flags = static_cast<std::uint32_t>(words[word]);
+      const auto spread = [](std::uint32_t four) {
+        return 127 * kEachByte - lean::kThinOctaves * (four * 0x00204081u & kEachByte);
+      };
+      return {{spread(flags & 15), spread(flags >> 4)}};
+    }
+    const std::uint32_t own = reinterpret_cast<const std::uint32_t*>(words)[word];
+    const auto base = static_cast<std::uint32_t>(body[layout.scale_bases_at(tile) + word / 4]);
+    const std::uint32_t bases = (base & lean::kBaseMask) * kEachByte;
+    return {{bases + (own & 15 * kEachByte), bases + (own >> 4 & 15 * kEachByte)}};
+  }
+
+  static __device__ __forceinline__ Scales of(const std::byte* body, const lean::Layout& layout,
+                                              const Position& at) {
+    static_assert(kChunk == lean::kWordColumns);
+    if (layout.columns == 0) return {};
+    if (layout.columns % kChunk == 0) return of_word(body, layout, at.tile, at.column / kChunk);
+    // The chunk may reach into the next word, and across the end of a row.
+    std::uint64_t all = 0;
+#pragma unroll 1
+    for (std::uint32_t done = 0, column = at.column; done < kChunk;) {
+      const Scales some = of_word(body, layout, at.tile, column / kChunk);
+      const std::uint32_t count = min(kChunk - column % kChunk, layout.columns - column);
+      const std::uint64_t both = some.halves[0] | std::uint64_t{some.halves[1]} << 32;
+      all |= (both >> column % kChunk * 8 & ~std::uint64_t{0} >> (64 - 8 * count)) << 8 * done;
+      done += count;
+      column = column + count == layout.columns ? 0 : column + count;
+    }
+    return {{static_cast<std::uint32_t>(all), static_cast<std::uint32_t>(all >> 32)}};
+  }
+
+  __device__ Scales inverted() const {
+    constexpr std::uint32_t kOnes = lean::kExponentsOfOne * 0x01010101u;
+    return {{kOnes - halves[0], kOnes - halves[1]}};
+  }
+
+  __device__ __forceinline__ void apply(Chunk& x) const {
+#pragma unroll
+    for (int i = 0; i < kChunk; ++i) x[i] *= float_of((halves[i / 4] >> i % 4 * 8 & 0xffu) << 23);
+  }
+};
+
+}  // namespace tersum::gpu::lean_kernels

@@ -2,27 +2,105 @@
 // compressors/kernels/lean_narrow.cpp, in the same order, so the results are bitwise identical.
 #pragma once
 
-#include "compressors/wire/lean_narrow.hpp"
-#include "cuda/compressors/lean_tile.cuh"
+#include <cfloat>
 
-namespace tersum::gpu::lean_tile {
+#include "compressors/wire/lean_narrow.hpp"
+#include "cuda/compressors/lean_chunks.cuh"
+
+namespace tersum::gpu::lean_kernels {
+
+/// The Hadamard transform of each run of 2^kStages places.
+template <int kStages = 6>
+__device__ __forceinline__ void hadamard(float (&x)[kBlock]) {
+#pragma unroll
+  for (int stage = 0; stage < kStages; ++stage) {
+#pragma unroll
+    for (int pair = 0; pair < kBlock / 2; ++pair) {
+      const int distance = 1 << stage, low = pair / distance * 2 * distance + pair % distance;
+      const float a = x[low], b = x[low + distance];
+      x[low] = __fadd_rn(a, b);
+      x[low + distance] = __fsub_rn(a, b);
+    }
+  }
+}
+
+/// x = x * step * sign, and +0 if the step is 0.
+__device__ __forceinline__ void scale_back(float (&x)[kBlock], std::uint32_t step,
+                                           const float (&signs)[kBlock]) {
+  const float zero = step == 0 ? 0.0f : -0.0f;  // adding -0 changes no bit
+#pragma unroll
+  for (int i = 0; i < kBlock; ++i)
+    x[i] = __fmaf_rn(__fmul_rn(x[i], float_of(step << 16)), signs[i], zero);
+}
+
+/// A decoded element of a block that may have zeros, overflow or be poisoned.
+__device__ __forceinline__ float finished(float value, std::uint32_t step, bool is_zero) {
+  if (step >= lean::narrow::kNotFinite) return float_of(kPoisonBits);
+  return is_zero ? 0.0f : fminf(fmaxf(value, -FLT_MAX), FLT_MAX);
+}
+
+/// The largest or the smallest magnitude, in four chains side by side. Ignores NaN.
+template <bool kLargest>
+__device__ __forceinline__ float extreme(const float (&x)[kBlock]) {
+  const auto better = [](float a, float b) { return kLargest ? fmaxf(a, b) : fminf(a, b); };
+  float best[4] = {fabsf(x[0]), fabsf(x[1]), fabsf(x[2]), fabsf(x[3])};
+#pragma unroll
+  for (int i = 4; i < kBlock; ++i) best[i % 4] = better(best[i % 4], fabsf(x[i]));
+  return better(better(best[0], best[1]), better(best[2], best[3]));
+}
 
 struct NarrowCodec {
   static constexpr int kHalf = kBlock / 2;
-  /// Thread blocks on a multiprocessor. With more, a decoder would spill registers.
-  static constexpr int kDecodersPerSm = 3;
+  /// Chunks of a lane, and blocks of a warp.
+  static constexpr int kChunks = kBlock / kChunk, kBlocks = 32;
+  /// Thread blocks on a multiprocessor. With more, the kernels would spill registers.
+  static constexpr int kEncodersPerSm = 3, kDecodersPerSm = 2;
 
   /// The part of the rotation that all blocks of a payload share.
   struct alignas(16) Places {
     float signs[kBlock];
     lean::narrow::Turn turns[kHalf];
 
-    constexpr void set(lean::Seed seed, std::uint32_t place, bool /*encodes*/) {
+    __device__ void set(lean::Seed seed, std::uint32_t place) {
       const std::uint32_t draw = seed.of_place(place);
       signs[place] = draw >> 31 != 0 ? -1.0f : 1.0f;
       if (place < kHalf) turns[place] = lean::narrow::Turn::of(draw);
     }
   };
+
+  /// A warp accesses memory in whole lines, and passes its blocks to their lanes through this.
+  struct Shared {
+    float4 blocks[kBlocks][kBlock / 4 + 1];  // The padding keeps the lanes on different banks.
+    Places places;
+
+    /// Waits until the warp has finished with the contents, and sets `places`.
+    __device__ void begin(lean::Seed seed) {
+      __syncwarp();
+      places.set(seed, threadIdx.x % 32);
+      places.set(seed, threadIdx.x % 32 + 32);
+    }
+    template <int kCount>
+    __device__ __forceinline__ void put(const float (&x)[kCount], unsigned block, unsigned place) {
+#pragma unroll
+      for (int i = 0; i < kCount; i += 4)
+        blocks[block][(place + i) / 4] = make_float4(x[i], x[i + 1], x[i + 2], x[i + 3]);
+    }
+    template <int kCount>
+    __device__ __forceinline__ void get(float (&x)[kCount], unsigned block, unsigned place) const {
+#pragma unroll
+      for (int i = 0; i < kCount; i += 4) {
+        const float4 four = blocks[block][(place + i) / 4];
+        x[i] = four.x;
+        x[i + 1] = four.y;
+        x[i + 2] = four.z;
+        x[i + 3] = four.w;
+      }
+    }
+  };
+
+  /// Return the block in the warp and the place in the block of one of this lane's chunks.
+  static __device__ std::uint32_t block_of(int chunk) { return 4 * chunk + threadIdx.x % 32 / 8; }
+  static __device__ std::uint32_t place_of(int /*chunk*/) { return threadIdx.x % 8 * kChunk; }
 
   /// A block on the wire. With 1 bit, `large` is not sent.
   struct Coded {
@@ -123,7 +201,8 @@ struct NarrowCodec {
     std::uint32_t largest = 0;
 #pragma unroll
     for (int i = 0; i < kBlock; ++i) largest = max(largest, magnitude_of(x[i]));
-    if (largest == 0 || largest >= kInfinityBits) return {0, 0, largest == 0 ? 0 : lean::kPoisoned};
+    if (largest == 0 || largest >= kInfinityBits)
+      return {0, 0, largest == 0 ? 0 : lean::narrow::kPoisoned};
     const lean::narrow::Draws draws = lean::narrow::Draws::of(seed, block);
     const lean::narrow::Zeros zeros = find_zeros(x, filled, bits, draws);
     if (zeros.sends_half(bits)) clear(x, zeros.cleared);
@@ -145,7 +224,9 @@ struct NarrowCodec {
   }
 
   /// The block has no zeros, and no element of it can overflow.
-  static __device__ bool is_ordinary(const Coded& coded) { return coded.step < lean::kHugeStep; }
+  static __device__ bool is_ordinary(const Coded& coded) {
+    return coded.step < lean::narrow::kHugeStep;
+  }
 
   template <bool kIsOrdinary>
   static __device__ __forceinline__ void decode_block(const Coded& coded, int bits,
@@ -175,7 +256,7 @@ struct NarrowCodec {
     auto* const planes = reinterpret_cast<std::uint64_t*>(body + block * layout.block_bytes());
     planes[0] = coded.negative;
     if (layout.bits == 2) planes[1] = coded.large;
-    reinterpret_cast<std::uint16_t*>(body + layout.steps_at())[block] =
+    reinterpret_cast<std::uint16_t*>(body + layout.metadata_at())[block] =
         static_cast<std::uint16_t>(coded.step);
   }
 
@@ -185,8 +266,45 @@ struct NarrowCodec {
     const auto* const planes =
         reinterpret_cast<const std::uint64_t*>(body + block * layout.block_bytes());
     return {planes[0], layout.bits == 2 ? planes[1] : 0,
-            reinterpret_cast<const std::uint16_t*>(body + layout.steps_at())[block]};
+            reinterpret_cast<const std::uint16_t*>(body + layout.metadata_at())[block]};
+  }
+
+  /// Encodes the warp's blocks, which begin with block `first`. All lanes call it.
+  static __device__ __forceinline__ void encode(const Chunk (&chunks)[kChunks],
+                                                const lean::Layout& layout, lean::Seed seed,
+                                                std::uint32_t first, Shared& shared,
+                                                std::byte* body) {
+    shared.begin(seed);
+#pragma unroll
+    for (int c = 0; c < kChunks; ++c) shared.put(chunks[c], block_of(c), place_of(c));
+    __syncwarp();
+    const std::size_t block = first + threadIdx.x % 32;
+    if (block >= layout.blocks()) return;
+    float x[kBlock];
+    shared.get(x, threadIdx.x % 32, 0);
+    const std::size_t filled = layout.count - block * kBlock;
+    store_block(encode_block(x, filled, layout.bits, shared.places, seed, block), layout, block,
+                body);
+  }
+
+  /// Decodes the warp's blocks, which begin with block `first`. All lanes call it.
+  static __device__ __forceinline__ void decode(const std::byte* body, const lean::Layout& layout,
+                                                lean::Seed seed, std::uint32_t first,
+                                                Shared& shared, Chunk (&chunks)[kChunks]) {
+    const std::size_t block = first + threadIdx.x % 32;
+    const Coded coded = load_block(body, layout, block);
+    shared.begin(seed);
+    __syncwarp();
+    float x[kBlock];
+    if (__all_sync(kAllLanes, is_ordinary(coded)))
+      decode_block<true>(coded, layout.bits, shared.places, seed, block, x);
+    else
+      decode_block<false>(coded, layout.bits, shared.places, seed, block, x);
+    shared.put(x, threadIdx.x % 32, 0);
+    __syncwarp();
+#pragma unroll
+    for (int c = 0; c < kChunks; ++c) shared.get(chunks[c], block_of(c), place_of(c));
   }
 };
 
-}  // namespace tersum::gpu::lean_tile
+}  // namespace tersum::gpu::lean_kernels

@@ -32,6 +32,7 @@ std::optional<MethodParameters> read_parameters(const Compressor& compressor);
 std::unique_ptr<DeviceCompressor> make_device_cast(const MethodParameters& parameters, DType dtype);
 std::unique_ptr<DeviceCompressor> make_device_qint(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_lean(const MethodParameters& parameters);
+std::unique_ptr<DeviceCompressor> make_device_narrow_lean(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_sign(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_topk(const MethodParameters& parameters);
 std::unique_ptr<DeviceCompressor> make_device_randomk(const MethodParameters& parameters);

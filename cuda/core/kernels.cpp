@@ -17,7 +17,7 @@ namespace {
 constexpr auto kModules = {
     &cast_kernel,  &elementwise_kernel, &elias_fano_kernel, &gather_kernel, &kernel_copy_kernel,
     &qint_kernel,  &randomk_kernel,     &sign_kernel,       &topk_kernel,   &topk_candidates_kernel,
-    &twins_kernel, &lean_kernel,        &sparse_kernel};
+    &twins_kernel, &lean_kernel,        &sparse_kernel,     &narrow_lean_kernel};
 
 }  // namespace
 

@@ -19,6 +19,7 @@ const void* elias_fano_kernel();
 const void* gather_kernel();
 const void* kernel_copy_kernel();
 const void* lean_kernel();
+const void* narrow_lean_kernel();
 const void* qint_kernel();
 const void* randomk_kernel();
 const void* sign_kernel();

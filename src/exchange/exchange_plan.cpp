@@ -70,8 +70,13 @@ void check(PlannedGradient& gradient, bool allow_integers, std::uint64_t& taken)
   if (gradient.count > kMostElements)
     gradient.refuse(" has " + std::to_string(gradient.count) + " elements: beyond any memory");
   std::size_t listed = 0;
-  for (const GradientSegment& segment : gradient.segments)
-    listed += std::min(segment.count, kMostElements + 1);
+  for (const GradientSegment& segment : gradient.segments) {
+    if (segment.count > kMostElements - listed)
+      gradient.refuse(" has " + std::to_string(gradient.count) +
+                      " elements, but its segments have more than " +
+                      std::to_string(kMostElements));
+    listed += segment.count;
+  }
   if (!gradient.segments.empty() && listed != gradient.count)
     gradient.refuse(" has " + std::to_string(gradient.count) + " elements, but its segments have " +
                     std::to_string(listed));

@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <array>
 #include <bit>
+#include <cmath>
 #include <cstring>
 #include <limits>
 #include <optional>
@@ -10,6 +11,7 @@
 #include "compressors/kernels/convert.hpp"
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/run_decoder.hpp"
+#include "compressors/wire/lean_math.hpp"
 #include "src/exchange/slice_codec.hpp"
 
 namespace tersum::runtime {
@@ -104,6 +106,16 @@ std::size_t append_payload(const Compressor& compressor, std::span<const float> 
   return at + stride;
 }
 
+/// Calls use(row, first) for each row of a panel. `first` counts the panel's elements before it.
+template <class Use>
+void for_each_row(const Piece& panel, const Use& use) {
+  for (std::size_t first = 0, skip = 0; first < panel.count;
+       first += panel.panel_width, skip += panel.row_gap()) {
+    const std::size_t count = std::min<std::size_t>(panel.panel_width, panel.count - first);
+    use(Piece{panel.part, panel.begin + first + skip, count, panel.at + first + skip}, first);
+  }
+}
+
 class HostCodec final : public SliceCodec {
  public:
   HostCodec(Operation& op, const SliceJob& job)
@@ -156,6 +168,11 @@ class HostCodec final : public SliceCodec {
   void deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms);
   /// Delivers this rank's own elements plus the other ranks' `sum`.
   void add_to_own(std::span<const Piece> pieces, Payloads sum);
+  /// Sets the values of `piece` to this rank's term of the sum or average.
+  void load_own(const Piece& piece);
+  /// Delivers the result that `payloads` hold of a panel, or adds it to this rank's own elements.
+  void deliver_panel(const Piece& panel, const Payloads& payloads, bool adds);
+  std::unique_ptr<float[]> packed_input_of(const Piece& panel) const;
   std::size_t element() const noexcept { return element_bytes(job_.dtype); }
   /// The parts follow each other in memory, as in a framework's bucket: they need no copy.
   template <class Pointer>
@@ -197,6 +214,15 @@ std::span<const float> HostCodec::input_of(const Piece& piece) const {
   return values_of(piece);
 }
 
+/// Returns the elements of a panel as fp32, without the gaps between its rows.
+std::unique_ptr<float[]> HostCodec::packed_input_of(const Piece& panel) const {
+  auto packed = std::make_unique_for_overwrite<float[]>(panel.count);
+  for_each_row(panel, [&](const Piece& row, std::size_t first) {
+    std::ranges::copy(input_of(row), &packed[first]);
+  });
+  return packed;
+}
+
 void HostCodec::average(std::span<float> values) const noexcept {
   if (job_.op != ReduceOp::Average) return;
   const float divisor = static_cast<float>(op_.size());
@@ -213,7 +239,28 @@ void HostCodec::deliver(const Piece& piece, std::span<float> values) {
   if (piece.count > 0 && !results_are_values_)
     compressors::from_float(values.data(), job_.dtype, result, piece.count);
   // As it is in its own type, which may hold less than fp32.
-  finite_ = finite_.value_or(true) && compressors::all_finite(job_.dtype, result, piece.count);
+  bool is_finite = compressors::all_finite(job_.dtype, result, piece.count);
+  if (const float limit = saturation_limit(job_, op_.size()); !is_finite && std::isfinite(limit)) {
+    for (float& value : values) value = compressors::lean::saturated(value, limit);
+    compressors::from_float(values.data(), job_.dtype, result, piece.count);
+    is_finite = compressors::all_finite(job_.dtype, result, piece.count);
+  }
+  finite_ = finite_.value_or(true) && is_finite;
+}
+
+void HostCodec::deliver_panel(const Piece& panel, const Payloads& payloads, bool adds) {
+  const auto packed = std::make_unique_for_overwrite<float[]>(panel.count);
+  payloads.decode({packed.get(), panel.count}, false);
+  for_each_row(panel, [&](const Piece& row, std::size_t first) {
+    float* const values = values_of(row).data();
+    if (adds) {
+      load_own(row);
+      compressors::kernels::add_scaled(values, 1, &packed[first], row.count);
+    } else {
+      std::copy_n(&packed[first], row.count, values);
+    }
+    deliver(row);
+  });
 }
 
 void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool are_terms) {
@@ -221,6 +268,10 @@ void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool a
   alignas(64) std::array<float, kRun> room;
   for (const Piece& piece : pieces) {
     payloads.go_to(piece);
+    if (piece.is_panel()) {
+      deliver_panel(piece, payloads, false);
+      continue;
+    }
     if (job_.over_senders) {
       payloads.decode_mean(values_of(piece));
       deliver(piece);
@@ -245,14 +296,22 @@ void HostCodec::deliver(std::span<const Piece> pieces, Payloads payloads, bool a
   }
 }
 
+void HostCodec::load_own(const Piece& piece) {
+  const std::span<const float> own = input_of(piece);
+  const std::span<float> values = values_of(piece);
+  if (own.data() != values.data()) std::ranges::copy(own, values.begin());
+  average(values);
+}
+
 void HostCodec::add_to_own(std::span<const Piece> pieces, Payloads sum) {
   for (const Piece& piece : pieces) {
-    const std::span<const float> own = input_of(piece);
-    const std::span<float> values = values_of(piece);
-    if (own.data() != values.data()) std::ranges::copy(own, values.begin());
-    average(values);
     sum.go_to(piece);
-    sum.decode(values, true);
+    if (piece.is_panel()) {
+      deliver_panel(piece, sum, true);
+      continue;
+    }
+    load_own(piece);
+    sum.decode(values_of(piece), true);
     deliver(piece);
   }
 }
@@ -333,9 +392,12 @@ Task<> HostCodec::encode(std::span<const Pieces> shares, std::span<std::span<std
   auto run = op_.compute(count_ * 4, [&] {
     for (std::size_t i = 0; i < shares.size(); ++i) {
       std::size_t bytes = 0;
-      for (const Piece& piece : shares[i])
-        bytes = append_payload(*job_.compressor, input_of(piece), context_of(piece, me()),
-                               piece.part->state, messages[i], bytes);
+      for (const Piece& piece : shares[i]) {
+        const auto packed = piece.is_panel() ? packed_input_of(piece) : nullptr;
+        const auto input = packed ? std::span<const float>(packed.get(), piece.count) : input_of(piece);
+        bytes = append_payload(*job_.compressor, input, context_of(piece, me()), piece.part->state,
+                               messages[i], bytes);
+      }
       messages[i] = messages[i].first(bytes);
     }
   });
@@ -350,7 +412,7 @@ Task<std::size_t> HostCodec::encode_sum(std::span<const Piece> pieces,
     Payloads terms(*job_.compressor, payloads);
     for (const Piece& piece : pieces) {
       // The heap hands out what the last slice had, which is still in the cache. Large blocks would be new pages.
-      const auto room = piece.count <= kCachedCount
+      const auto room = piece.count <= kCachedCount || piece.is_panel()
                             ? std::make_unique_for_overwrite<float[]>(piece.count)
                             : nullptr;
       const std::span<float> sum = room ? std::span(room.get(), piece.count) : values_of(piece);

@@ -12,8 +12,8 @@
 
 namespace tersum {
 
-/// The scales of a matrix take at most one byte for so many of its elements.
-inline constexpr std::size_t kElementsForScaleByte = 60;
+/// The scales of a matrix take at most one byte for so many of its elements, or 0.35 bits for each.
+inline constexpr std::size_t kElementsForScaleByte = 23;
 /// A longer row gets no scales, because no slice is smaller than a tile.
 inline constexpr std::size_t kLongestRow = std::size_t{1} << 20U;
 
@@ -24,13 +24,17 @@ struct Matrix {
   std::uint32_t columns = 0;
 };
 
-/// Returns the longest run of last axes of which `count` elements are enough rows, or 0. That asks
-/// for no input axis: a longer row only has more scales. So a convolution gets one for each input
-/// and place, and a stack of experts gets those of each expert's matrix.
+/// Returns the longest run of last axes of which `count` elements are 48 rows, or else 16, or else
+/// 3. Returns 0 if there is none. That asks for no input axis: a longer row only has more scales. So
+/// a convolution gets one for each input and place, and a stack of experts gets those of each
+/// expert's matrix.
 std::uint32_t row_length(std::span<const std::size_t> shape, std::size_t count);
 
 /// Returns the matrices whose columns `method` scales, in their order. They depend on the shapes
 /// alone, and not on the slices, the ranks or the device.
+///
+/// A method with residuals scales only matrices of at least 48 rows, for one byte in 60 elements.
+/// Matrices decide the slices, and so which rank stores which residual in a checkpoint.
 std::vector<Matrix> matrices_in(const Gradient& gradient, const Compressor& method);
 
 /// Returns the matrices of a gradient of `count` elements, and what lies between them. Without a
@@ -38,8 +42,8 @@ std::vector<Matrix> matrices_in(const Gradient& gradient, const Compressor& meth
 std::vector<scheduler::Stretch> stretches_of(std::span<const Matrix> matrices, std::size_t count,
                                              std::size_t tile_rows);
 
-/// Returns the length of the rows of the matrix that has the element `offset`, or 0.
-std::uint32_t columns_at(std::span<const Matrix> matrices, std::size_t offset);
+/// Returns the matrix that has the element `offset`, or one without columns.
+Matrix matrix_at(std::span<const Matrix> matrices, std::size_t offset);
 
 /// Returns what the matrices add to the payload of a whole gradient.
 std::size_t bytes_for_scales(std::span<const Matrix> matrices, const Compressor& method);

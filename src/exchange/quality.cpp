@@ -35,8 +35,11 @@ std::size_t pick(std::uint64_t sweep, std::string_view name, std::size_t choices
 }
 
 /// Returns a compressor with more bits than `method`, whose error follows each element's own size.
+/// From 3 bits on, `lean` covers about the range of fp8 by itself.
 std::string_view finer_than(const Compressor& method) {
-  return method.max_payload_bytes(kSampleCount) < kSampleCount ? "fp8" : "bf16";
+  const bool is_lean = method.traits().wire_id == compressors::wire_id::kLean;
+  const std::size_t bits = 8 * method.max_payload_bytes(kSampleCount) / kSampleCount;
+  return bits < (is_lean ? 3 : 8) ? "fp8" : "bf16";
 }
 
 }  // namespace

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <limits>
 #include <string>
 #include <utility>
 
@@ -43,22 +44,52 @@ static std::vector<Pieces> share_out_each_part(const SliceJob& job, int ranks) {
   return owned;
 }
 
-std::vector<Pieces> share_out(const SliceJob& job, int ranks) {
-  if (job.share_unit != 0) return share_out_each_part(job, ranks);
-  const std::size_t block = std::max<std::size_t>(1, job.compressor->traits().block_count);
-  if (!job.is_relayed) return share_out(job, ranks, block);
-  std::vector<Pieces> owned = share_out(job, ranks - 1, block);
-  owned.emplace(owned.begin() + job.owner);
-  return owned;
+/// Returns into how many panels a part is cut for so many owners. It depends on the whole matrix and
+/// not on the slice, because panels have blocks and random numbers of their own.
+static int panels_of(const SliceJob& job, const SlicePart& part, int owners) {
+  constexpr std::size_t kMinPanelTile = std::size_t{1} << 15U;  // so its header costs under 0.2 %
+  if (part.splittable_count == 0 || part.count == 0) return 1;
+  const compressors::RowTiles tiles{part.splittable_count, tiles_of(job, part).size};
+  const auto ranks = static_cast<std::size_t>(owners);
+  if (tiles.number() >= 2 * ranks) return 1;
+  const std::size_t panels = std::min(tiles.count, tiles.size) / kMinPanelTile;
+  return static_cast<int>(std::clamp<std::size_t>(panels, 1, ranks));
 }
 
-std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block) {
+/// Gives each panel of `whole` to another owner. Parts with fewer panels than owners take turns.
+static void share_out_panels(const SliceJob& job, const Piece& whole, int panels,
+                             std::vector<Pieces>& owned) {
+  const SlicePart& part = *whole.part;
+  const std::size_t columns = whole.columns(), rows = part.count / columns;
+  const std::size_t block = std::max<std::size_t>(1, job.compressor->traits().block_count);
+  std::size_t owner = mix(part.context.key, part.offset) % owned.size();
+  for (int panel = 0; panel < panels; ++panel, owner = (owner + 1) % owned.size()) {
+    const std::size_t from = compressors::share_begin(columns, block, 0, panels, panel),
+                      to = compressors::share_begin(columns, block, 0, panels, panel + 1);
+    const std::size_t count = rows * (to - from) + std::clamp(part.count % columns, from, to) - from;
+    if (count > 0)
+      owned[owner].push_back(
+          {&part, from, count, whole.at + from, static_cast<std::uint32_t>(to - from)});
+  }
+}
+
+static std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block,
+                                     bool makes_panels) {
   if (block == 0) block = std::max<std::size_t>(1, job.count());
   std::size_t total = 0;
-  for (const auto& part : job.parts) total += (part.count + block - 1) / block;
+  const auto panels = [&](const SlicePart& part) {
+    return makes_panels ? panels_of(job, part, ranks) : 1;
+  };
+  for (const auto& part : job.parts)
+    if (panels(part) == 1) total += (part.count + block - 1) / block;
   std::vector<Pieces> owned(static_cast<std::size_t>(ranks));
   std::size_t first = 0, element = 0;  // first block of the part; its first element in the slice
   for (const auto& part : job.parts) {
+    if (panels(part) > 1) {
+      share_out_panels(job, {&part, 0, part.count, element}, panels(part), owned);
+      element += part.count;
+      continue;
+    }
     const std::size_t blocks = (part.count + block - 1) / block;
     const bool is_pinned = part.planned_blocks > 0;
     const Partition shares{is_pinned ? part.planned_blocks : total, ranks};
@@ -76,6 +107,24 @@ std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block)
     element += part.count;
   }
   return owned;
+}
+
+std::vector<Pieces> share_out(const SliceJob& job, int ranks) {
+  if (job.share_unit != 0) return share_out_each_part(job, ranks);
+  const std::size_t block = std::max<std::size_t>(1, job.compressor->traits().block_count);
+  std::vector<Pieces> owned = share_out(job, job.is_relayed ? ranks - 1 : ranks, block, true);
+  if (job.is_relayed) owned.emplace(owned.begin() + job.owner);
+  return owned;
+}
+
+std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block) {
+  return share_out(job, ranks, block, false);
+}
+
+bool has_panels(const SliceJob& job, int ranks) {
+  return !swaps_payloads(job, ranks) && std::ranges::any_of(job.parts, [&](const SlicePart& part) {
+    return panels_of(job, part, ranks) > 1;
+  });
 }
 
 SliceJob packed_job(const SliceJob& job, DType dtype, std::span<const std::byte> elements,
@@ -125,6 +174,15 @@ bool merges_payloads(const SliceJob& job, int ranks) {
 
 bool swaps_payloads(const SliceJob& job, int ranks) {
   return compressors::lean::swaps_payloads(job.compressor->traits(), ranks);
+}
+
+float saturation_limit(const SliceJob& job, int ranks) {
+  const bool is_in_range = job.op == ReduceOp::Average || ranks == 1;
+  if (is_in_range && job.compressor->traits().wire_id == compressors::wire_id::kLean) {
+    if (job.dtype == DType::Float16) return 65504;
+    if (job.dtype == DType::BFloat16) return 0x1.fep127F;
+  }
+  return std::numeric_limits<float>::infinity();
 }
 
 std::string note_on_sums(const SliceJob& job, int ranks) {
@@ -189,8 +247,15 @@ std::uint32_t encoder_of(const Operation& op, const SliceJob& job, int rank) {
 
 SliceContext context_of(const Piece& piece, std::uint32_t encoder) {
   SliceContext context = piece.part->context;
-  context.offset += piece.begin;
   context.rank = encoder;
+  if (!piece.is_panel()) {
+    context.offset += piece.begin;
+    return context;
+  }
+  // A panel draws its random numbers as a matrix of its own would.
+  context.key = mix(context.key, piece.begin);
+  context.offset = context.offset / context.columns * piece.panel_width;
+  context.columns = piece.panel_width;
   return context;
 }
 

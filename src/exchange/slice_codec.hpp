@@ -13,23 +13,33 @@
 
 namespace tersum::runtime {
 
-/// A run of whole blocks or tiles of one part (the part's last block may be short).
+/// A run of whole blocks or tiles of one part (the part's last block may be short), or a
+/// panel: some adjacent columns of all its rows.
 struct Piece {
   const SlicePart* part;
   std::size_t begin;  ///< element inside the part
   std::size_t count;
   std::size_t at;  ///< element inside the slice
+  /// The columns of a panel, of which `begin` is the first. Otherwise 0.
+  std::uint32_t panel_width = 0;
 
-  std::uint32_t columns() const noexcept { return part->context.columns; }
+  bool is_panel() const noexcept { return panel_width != 0; }
+  std::uint32_t columns() const noexcept {
+    return is_panel() ? panel_width : part->context.columns;
+  }
+  /// The elements of the part that lie between two of its rows.
+  std::uint32_t row_gap() const noexcept { return part->context.columns - columns(); }
 };
 
 using Pieces = std::vector<Piece>;
 
 /// Which pieces each rank owns: the slice's blocks, in order, shared out evenly. Equal on all
 /// ranks. The owner of a relayed slice gets none. A matrix is cut between its tiles, so its shares
-/// are even only on average over the slices.
+/// are even only on average over the slices. One with few and large tiles is cut into panels.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks);
-/// The same in blocks of `block` elements; 0: parts are not cut.
+/// Returns whether an exchange of `ranks` ranks cuts a part of the job into panels.
+bool has_panels(const SliceJob& job, int ranks);
+/// The same as share_out() above, without panels, in blocks of `block` elements; 0: parts are not cut.
 std::vector<Pieces> share_out(const SliceJob& job, int ranks, std::size_t block);
 
 /// The job of the same parts in host memory: elements of `dtype` that lie one after the other, and
@@ -62,6 +72,10 @@ bool merges_payloads(const SliceJob& job, int ranks);
 
 /// Recompress: true if the ranks take each other's payloads, in place of a sum that is encoded again.
 bool swaps_payloads(const SliceJob& job, int ranks);
+
+/// Returns the magnitude to which finite results are clamped before they are rounded to the job's
+/// dtype. It is infinite unless only the noise of `lean` can make a result overflow.
+float saturation_limit(const SliceJob& job, int ranks);
 
 /// What a user should know of a sparse method whose payloads do not; empty for all others.
 std::string note_on_sums(const SliceJob& job, int ranks);

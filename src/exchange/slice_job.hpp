@@ -31,6 +31,8 @@ struct SlicePart {
   std::size_t share = 0;               ///< of a slice that goes by host
   /// After SliceJob::pin_blocks(): the blocks that its share had before it, and in all.
   std::size_t blocks_before = 0, planned_blocks = 0;
+  /// The elements of its whole matrix, if share_out() may split that by columns. Otherwise 0.
+  std::size_t splittable_count = 0;
 };
 
 /// Bytes that a slice takes of the credit at least: the cost of a message does not fall with its

@@ -21,5 +21,10 @@ def test_a_run_has_the_results_and_the_state_that_it_had_in_more_slices(tmp_path
     done = run(BIASES, "resume", hosts, stored, ranks=len(hosts), cwd=tmp_path)
     slices = [int(line.split()[-2]) for line in done.stdout.splitlines() if line.endswith("slices")]
     assert slices and max(slices) < SLICES_THEN
+    # The last line is that of lean, whose codec has changed. It must match an uninterrupted run.
+    whole = tmp_path / "whole"
+    whole.mkdir()
+    run(BIASES, "save", hosts, whole, ranks=len(hosts), cwd=whole)
     for name in (f"{hosts}.{rank}.next" for rank in range(len(hosts))):
-        assert (tmp_path / name).read_text() == (stored / name).read_text()
+        found, then, now = ((f / name).read_text().splitlines() for f in (tmp_path, stored, whole))
+        assert found == then[:-1] + now[-1:]

@@ -116,6 +116,15 @@ def test_a_server_goes_on_from_its_file_and_its_log(stored):
     assert (stored.parent / "server.next").read_bytes() == (stored / "server.next").read_bytes()
 
 
+@pytest.mark.parametrize("release", ["servers/2.1.0"])
+def test_a_server_replays_a_log_with_the_rotated_blocks_of_lean(stored):
+    program = HERE / "programs/lean_server_log.py"
+    run(sys.executable, program, "resume", stored, cwd=stored.parent, **SECRET)
+    values = (stored.parent / "server.values").read_bytes()
+    assert values == (stored / "server.values").read_bytes()
+    assert len(set(array("f", values))) > 800  # The values are those after the pushes.
+
+
 @pytest.mark.parametrize("release", ["0343c3a"])
 @pytest.mark.parametrize("name", ["server", "server.log"])
 def test_a_newer_file_of_a_server_is_called_newer_and_kept(stored, name):

@@ -103,14 +103,14 @@ JOBS = {
     "horovod": Job("in_optimizers", ("horovod_rank_0_saves",), since="2.1.0"),
     "after_a_doubt": Job("after_a_doubt", since="2.1.0"),
 }
-# In these all-reduces of two hosts, the recorded releases encoded the sum, and today's does not.
-ENCODED_THEIR_SUMS = {
-    "reducers": ("ddp_lean",),
-    "wrapped": ("ddp_lean",),
-    "auto_lean": ("rank_0_saves", *PICKLED),
-    "auto_lean_on_two_by_two": ("hsdp",),
-    "auto_frameworks_lean": ("trainer", "accelerator", "lightning_trainer"),
-}
+# The archives have the noise of an earlier codec of lean. This file has the weights that the
+# programs with lean reach from the same stored state with today's codec.
+WEIGHTS_WITH_LEAN = HERE / "stored/trainings/lean_weights.pt"
+
+
+def uses_lean(name, program):
+    job = JOBS[name]
+    return "lean" in program or (job.auto == LEAN and len(set(job.hosts)) > 1)
 
 
 def cases(with_frameworks):
@@ -192,14 +192,12 @@ def check(commit, name, program, is_left_alone=False):
     results, recorded = _resumed(commit, name, is_left_alone)
     errors = [result for result in results[program] if isinstance(result, str)]
     assert not errors, "\n".join(errors)
-    if program not in ENCODED_THEIR_SUMS.get(name, ()):
-        torch.testing.assert_close(results[program], recorded[program], rtol=1e-5, atol=1e-5)
-        return
-    # They differ by the noise of that encoding. With a lost step number the ranks' own encodings
-    # would have other draws too, and the distance would be 1.7 times as large.
-    for ours, theirs in zip(results[program], recorded[program]):
-        assert torch.equal(ours, results[program][0])
-        assert (ours - theirs).norm() < 0.08 * theirs.norm()
+    expected = recorded[program]
+    if uses_lean(name, program):
+        for ours, theirs in zip(results[program], expected):
+            assert (ours - theirs).norm() < 0.2 * theirs.norm()
+        expected = torch.load(WEIGHTS_WITH_LEAN)[name, program]  # A lost step number shows here.
+    torch.testing.assert_close(results[program], expected, rtol=1e-5, atol=1e-5)
 
 
 def _weights(job, folder, resumes):
@@ -225,11 +223,23 @@ def _record(job, folder):
         torch.save(plain, folder / "plain.pt")
 
 
+def _record_lean():
+    weights = {}
+    for name, program in cases(with_frameworks=False) + cases(with_frameworks=True):
+        if uses_lean(name, program):
+            weights[name, program] = _resumed(JOBS[name].since, name, False)[0][program]
+            assert not isinstance(weights[name, program][0], str), weights[name, program][0]
+    torch.save(weights, WEIGHTS_WITH_LEAN)
+
+
 def main(commit, *names):
     needed = {package for name in names or JOBS for package in JOBS[name].needs}
     rank_processes.preload(*sorted(needed.intersection(FRAMEWORKS)))
     if "transformers" in needed:
         rank_processes.preload("transformers.trainer")
+    if commit == "--lean":
+        _record_lean()
+        return
     with tempfile.TemporaryDirectory() as temporary:
         folder, path = Path(temporary), HERE / f"stored/trainings/{commit}.zip"
         if names and path.exists():  # Its other jobs stay.

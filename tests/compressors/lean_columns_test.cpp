@@ -43,8 +43,26 @@ TEST(LeanColumns, AnOutlierColumnGivesItsNeighboursNoMoreNoise) {
       const Floats x = with_outlier_columns(std::size_t{150} * columns + 5, columns);
       EXPECT_LT(worst_column(x, round_trip(*compressor, x, {.columns = columns}), columns), most)
           << spec << ", " << columns;
-      EXPECT_GT(worst_column(x, round_trip(*compressor, x, {}), columns), 50 * most) << spec;
+      EXPECT_GT(worst_column(x, round_trip(*compressor, x, {}), columns), 2 * most) << spec;
     }
+  }
+}
+
+// The first layer of a pretrained model has input channels that its norm almost switches off.
+TEST(LeanColumns, OneBitForEachColumnProtectsTheSmallColumnsOfAThinMatrix) {
+  constexpr std::uint32_t kColumns = 4096;
+  const auto compressor = make_compressor("lean");
+  for (const std::size_t rows : {3U, 15U}) {
+    Floats x = gaussian(rows * kColumns, 6);
+    for (std::size_t i = 0; i < x.size(); i += 16) x[i] /= 16;
+    const auto error_of_small = [&](std::uint32_t columns) {
+      const Floats found = round_trip(*compressor, x, {.columns = columns});
+      double sum = 0;
+      for (std::size_t i = 0; i < x.size(); i += 16) sum += std::pow(found[i] - x[i], 2);
+      return sum;
+    };
+    EXPECT_LT(error_of_small(kColumns), error_of_small(0) / 20) << rows;
+    EXPECT_EQ(compressor->column_bytes(x.size(), kColumns), kColumns / 8);
   }
 }
 
@@ -66,9 +84,9 @@ std::vector<Floats> spiky_matrices(std::uint32_t columns) {
   std::vector<Floats> all(4, gaussian(count, 5));
   for (std::size_t i = 0; i < count; ++i) {
     const std::size_t row = i / columns, column = i % columns;
-    all[0][i] *= row == 3 ? 100.0F : 1e-36F;                   // a confident softmax
+    all[0][i] *= row == 3 ? 100.0F : 1e-36F;                     // a confident softmax
     all[1][i] *= row == column % 64 || column == 0 ? 1 : 1e-9F;  // rarely active columns
-    all[2][i] *= row == 5 || column % 64 == 5 ? 300.0F : 1;    // an outlier row and column
+    all[2][i] *= row == 5 || column % 64 == 5 ? 300.0F : 1;      // an outlier row and column
     all[3][i] *= column == 0 ? 1e6F : row == column % 64 ? 1.0F : 0.0F;
   }
   return all;

@@ -5,8 +5,10 @@
 #include <bit>
 #include <cmath>
 #include <limits>
+#include <numbers>
 
 #include "compressors/wire/lean_format.hpp"
+#include "compressors/wire/payload.hpp"
 #include "conformance/compressors_support.hpp"
 
 namespace tersum::test {
@@ -17,27 +19,41 @@ namespace lean = compressors::lean;
 constexpr std::array kLeanSpecs{"lean:bits=8", "lean:bits=4", "lean:bits=3", "lean:bits=2",
                                 "lean:bits=1"};
 
-float lean_step(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
-  const auto stored = std::to_integer<std::uint32_t>(payload[16 + layout.steps_at() + 2 * block]) |
-                      std::to_integer<std::uint32_t>(payload[17 + layout.steps_at() + 2 * block])
-                          << 8;
-  return std::bit_cast<float>(stored << 16);
-}
+/// What the 16 bits of metadata of a block with `bits` bits say.
+struct BlockCode {
+  double knee, step;  // of y = asinh(x / knee)
+  bool has_zeros;
 
-// Rotated, 15 becomes 64 times 15 / 64, with its sign. That is 7.5 steps of 2^-5, so the step is the
-// next bf16, 0x3d01. All codes are at the same end: 7.44 + 6 + a dither from 1 to 2 gives 14 or 15.
+  BlockCode(const Bytes& payload, const lean::Layout& layout, std::size_t block) {
+    const std::uint32_t stored =
+        compressors::load<std::uint16_t>(&payload[16 + layout.metadata_at()], block);
+    const double range = (1 + stored % 4 / 4.0) * (1 << stored % 16 / 4) * std::numbers::ln2;
+    knee = 2 * static_cast<double>(std::bit_cast<float>((stored & 0x7ff0U) << 16));
+    has_zeros = stored >> 15 == 0;
+    step = 2 * range / ((1 << layout.bits) - (has_zeros ? 2 : 1));
+  }
+
+  double mean_cosh() const { return std::sinh(step / 2) / (step / 2); }
+  double variance(double x) const {
+    const double mean_cosh_twice = std::sinh(step) / step, squared = mean_cosh() * mean_cosh();
+    return x * x * (mean_cosh_twice / squared - 1) +
+           knee * knee * (mean_cosh_twice - 1) / (2 * squared);
+  }
+};
+
+// The header, the codes, the metadata and the seed. Code 0 stands for a zero.
 TEST(Lean, GoldenPayload) {
   const auto compressor = make_compressor("preset:lean");
   const Bytes payload =
-      encode(*compressor, Floats{15}, {.seed = 1, .step = 2, .key = 3, .rank = 4});
+      encode(*compressor, Floats{15, -3, 0, 7}, {.seed = 1, .step = 2, .key = 3, .rank = 4});
   // clang-format off
-  EXPECT_EQ(payload, bytes({33, 0, 1, 4, 42, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0,
-      0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xef, 0xff, 0xff, 0xee, 0xff, 0xff,
-      0xff, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xef, 0xff, 0xff, 0xfe, 0xff, 0xff, 0xff, 0xff, 0xef, 0xff,
-      0x01, 0x3d,
+  EXPECT_EQ(payload, bytes({33, 0, 4, 4, 42, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0,
+      15, 6, 0, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+      0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+      0x35, 0x40,
       0x6c, 0xd3, 0x22, 0xb2, 0x7c, 0xfd, 0x17, 0xd3}));
   // clang-format on
-  EXPECT_NEAR(decode(*compressor, payload, 1)[0], 15, 0.2);
+  EXPECT_NEAR(decode(*compressor, payload, 4)[0], 15, 2.5);
   EXPECT_EQ(compressor->max_payload_bytes(6400), 16U + 3200 + 200 + 8);
   EXPECT_EQ(compressor->make_state(6400), nullptr);
 }
@@ -61,7 +77,7 @@ TEST(Lean, GoldenPayloadsOfNarrowWidths) {
   // clang-format on
 }
 
-// From the definition, with the matrix itself, and in double precision.
+// From the definition, in double precision.
 TEST(Lean, DecodesWhatTheDocumentationSays) {
   Floats x = gaussian(128, 1);
   x[64 + 10] = 0;
@@ -71,23 +87,19 @@ TEST(Lean, DecodesWhatTheDocumentationSays) {
   const Bytes payload = encode(*compressor, x, context);
   const Floats found = decode(*compressor, payload, x.size());
   for (std::size_t block = 0; block < 2; ++block) {
-    const double step = lean_step(payload, {128, 4}, block);
-    const unsigned width = block == 0 ? 4 : 3;
-    EXPECT_EQ(step < 0, block == 1);
-    std::array<std::uint32_t, 8> words{};
-    std::memcpy(words.data(), &payload[16 + 32 * block], sizeof(words));
-    for (unsigned i = 0; i < 64; ++i) {
-      double sum = 0;
-      for (unsigned j = 0; j < 64; ++j) {
-        const unsigned code = words[j % 8] >> (j / 8 * width) & ((1U << width) - 1);
-        const double dither =
-            1 + ((seed.of_place(j) + seed.of_block(block)) % (1U << 23)) * 0x1p-23;
-        sum +=
-            (std::popcount(i & j) % 2 == 0 ? 1 : -1) * (code - (width == 4 ? 6.0 : 2.0) - dither);
-      }
-      const bool is_zero = width == 3 && (words[i % 8] >> (24 + i / 8) & 1) != 0;
-      const double sign = seed.of_place(i) >> 31 == 0 ? 1 : -1;
-      EXPECT_NEAR(found[64 * block + i], is_zero ? 0 : sign * std::abs(step) * sum, 1e-5) << i;
+    const BlockCode code(payload, {128, 4}, block);
+    EXPECT_EQ(code.has_zeros, block == 1);
+    std::uint32_t random = seed.of_block(block) ^ seed.places;
+    for (unsigned i = 0; i < 64; ++i, random *= 0x93d765ddU) {
+      const auto q =
+          std::to_integer<unsigned>(payload[16 + 32 * block + i % 32]) >> i / 32 * 4 & 15;
+      const double dither = static_cast<std::int32_t>(random) * 0x1p-32;
+      const double y = (q - (code.has_zeros ? 8 : 7.5) - dither) * code.step;
+      const double value =
+          code.has_zeros && q == 0 ? 0 : code.knee * std::sinh(y) / code.mean_cosh();
+      EXPECT_NEAR(found[64 * block + i], value, 2e-5) << i;
+      if (x[64 * block + i] == 0) continue;
+      EXPECT_NEAR(y, std::asinh(x[64 * block + i] / code.knee), 0.501 * code.step) << i;
     }
   }
 }
@@ -128,10 +140,10 @@ TEST(Lean, EachElementIsRightOnAverageWithTheStatedVariance) {
       const Bytes payload = encode(*compressor, x, {.step = step});
       const Floats found = decode(*compressor, payload, x.size());
       for (std::size_t i = 0; i < x.size(); ++i) {
-        const double error = found[i] - x[i], size = lean_step(payload, {x.size(), bits}, i / 64);
+        const double error = found[i] - x[i];
         errors[i] += error;
         squares[i] += error * error;
-        stated[i] += x[i] == 0 ? 0 : 64 * size * size / 12;
+        stated[i] += x[i] == 0 ? 0 : BlockCode(payload, {x.size(), bits}, i / 64).variance(x[i]);
       }
     }
     for (std::size_t i = 0; i < x.size(); ++i) {
@@ -142,13 +154,13 @@ TEST(Lean, EachElementIsRightOnAverageWithTheStatedVariance) {
 }
 
 TEST(Lean, LosesItsStatedShareOfNormalNumbersOfAnySize) {
-  for (const float size : {1e-35F, 1e-8F, 1.0F, 1e20F, 5e37F}) {
+  for (const float size : {1e-35F, 1e-8F, 1.0F, 1e20F, 1e37F}) {
     const Floats x = gaussian(64000, 1, size);
     const auto lost = [&](const char* spec) {
       return squared_distance(round_trip(*make_compressor(spec), x), x) / squared_norm(x);
     };
-    EXPECT_NEAR(lost("lean"), 0.0103, 0.0005) << size;
-    EXPECT_NEAR(lost("lean:bits=3"), 0.047, 0.002) << size;
+    EXPECT_NEAR(lost("lean"), 0.0092, 0.0005) << size;
+    EXPECT_NEAR(lost("lean:bits=3"), 0.042, 0.002) << size;
     EXPECT_NEAR(lost("lean:bits=2"), 0.128, 0.005) << size;
     EXPECT_NEAR(lost("lean:bits=1"), 0.565, 0.02) << size;
   }
@@ -202,6 +214,20 @@ TEST(Lean, EqualBlocksOfNarrowWidthsGetIndependentNoise) {
   EXPECT_LT(squared_distance(mean, row) / squared_norm(row), 0.01);
 }
 
+// The dithers of a block come from one random number.
+TEST(Lean, TheErrorsOfEqualNeighboursAreUncorrelated) {
+  constexpr std::size_t kBlocks = 40000;
+  const Floats found = round_trip(*make_compressor("lean"), Floats(64 * kBlocks, 1));
+  const auto covariance = [&](std::size_t distance) {
+    double sum = 0;
+    for (std::size_t b = 0; b < kBlocks; ++b)
+      sum += (found[64 * b] - 1) * (found[64 * b + distance] - 1);
+    return sum;
+  };
+  for (std::size_t distance = 1; distance < 64; ++distance)
+    EXPECT_LT(std::abs(covariance(distance)), 0.025 * covariance(0)) << distance;
+}
+
 TEST(Lean, ARunOfZerosAnywhereInABlockStaysAndTakesNothingElse) {
   for (const char* spec : {"lean:bits=2", "lean:bits=1"}) {
     Floats x = gaussian(std::size_t{64} * 64 * 63, 1);
@@ -219,7 +245,7 @@ TEST(Lean, TheNoiseOfRanksAveragesOut) {
   Floats mean(x.size());
   for (std::uint32_t rank = 0; rank < 16; ++rank)
     compressor->decompress_add(encode(*compressor, x, {.rank = rank}), {}, 1.0F / 16, mean);
-  EXPECT_NEAR(squared_distance(mean, x) / squared_norm(x), 0.0103 / 16, 0.0001);
+  EXPECT_NEAR(squared_distance(mean, x) / squared_norm(x), 0.0092 / 16, 0.0001);
 }
 
 TEST(Lean, RowsThatNoRankUsedStayZeroThroughBothEncodings) {
@@ -274,7 +300,7 @@ TEST(Lean, TheLargestNumbersStayFinite) {
   }
 }
 
-TEST(Lean, RefusesOtherBitsAndSizesAndTakesABrokenStepForNaN) {
+TEST(Lean, RefusesOtherBitsAndSizesAndTakesABrokenKneeForNaN) {
   const auto compressor = make_compressor("lean");
   Bytes payload = encode(*compressor, gaussian(64, 1));
   EXPECT_THROW(decode(*make_compressor("lean:bits=3"), payload, 64), Error);

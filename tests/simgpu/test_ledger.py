@@ -210,16 +210,16 @@ def launches_of(work):
     return torch.simgpu.ledger().launches - before
 
 
-def launches_for_a_layer(rank):
+def launches_for_a_layer(rank, widths, weights, limit):
     import llm
 
     options, counts = llm.parse("fsdp --size 0 --batch 1 --length 8 --rate 1e-5".split()), {}
     for is_ours in False, True:
         for layers in 1, 2:
-            with mock.patch.dict(llm.SIZES, {"0": (128, 256, layers, 500)}):
+            with mock.patch.dict(llm.SIZES, {"0": (*widths, layers, 500)}):
                 training = llm.Training("fsdp", rank.device, options)
             if is_ours:
-                reducer = tersum.torch.compress(training.model, "preset:lean", weights="delta")
+                reducer = tersum.torch.compress(training.model, "preset:lean", weights=weights)
                 training.step()
             training.step()
             counts[is_ours, layers] = launches_of(training.step)
@@ -227,13 +227,20 @@ def launches_for_a_layer(rank):
                 reducer.close()
     ours, plain = (counts[one, 2] - counts[one, 1] for one in (True, False))
     print(f"launches for a layer: {ours}, and {plain} without Tersum", file=sys.stderr)
-    assert 4 < ours - plain <= 120, counts
+    assert 4 < ours - plain <= limit, counts
 
 
 def test_we_launch_at_most_120_kernels_for_a_layer_of_a_llama(job):
     pytest.importorskip("transformers")
     # A layer's gradients then take as many slices as those of a model of 1.1 B take by default.
-    run(job, launches_for_a_layer, 1, TERSUM_DEVICE_SLICE_BYTES="64K")
+    run(job, launches_for_a_layer, 1, (128, 256), "delta", 120, TERSUM_DEVICE_SLICE_BYTES="64K")
+
+
+def test_the_gradients_of_a_layer_of_8_b_take_at_most_60_launches_on_2_hosts_of_8_gpus(job):
+    pytest.importorskip("transformers")
+    # The widths are a sixteenth of the real ones, so slices have 1/256 of their default size. Each
+    # matrix of each shard has column scales.
+    run(job, launches_for_a_layer, 8, (256, 896), None, 60, TERSUM_DEVICE_SLICE_BYTES="64K")
 
 
 def rounded_sums(rank):

@@ -35,8 +35,10 @@ inline Gradient flat(std::string key, std::vector<GradientSegment> segments,
 /// Last tiles that are short and long, odd rows, a shard of several parameters, and a piece that
 /// begins and ends inside a row.
 inline Model model_with_matrices(DType dtype = DType::Float32) {
-  return {matrix("long tail", {223, 64}, dtype), matrix("short tail", {161, 37}, dtype),
+  return {matrix("long tail", {223, 64}, dtype),
+          matrix("short tail", {161, 37}, dtype),
           matrix("few rows", {20, 128}, dtype),
+          matrix("thin", {5, 300}, dtype),
           flat("shard",
                {{"bias", 77},
                 {"up", 12800, {100, 128}},
@@ -45,6 +47,14 @@ inline Model model_with_matrices(DType dtype = DType::Float32) {
                 {"norm", 50}},
                dtype),
           flat("piece", {{"head", 17000, {999, 128}, 12345}}, dtype)};
+}
+
+/// Matrices with too few tiles for their owners, which are cut into panels. The first is thin, and
+/// the second ends inside a row.
+inline Model model_with_panels(DType dtype = DType::Float32) {
+  return {
+      matrix("wide", {8, 8200}, dtype),
+      flat("shard", {{"bias", 77}, {"up", 100 * 1100 + 600, {999, 1100}}, {"norm", 50}}, dtype)};
 }
 
 }  // namespace tersum::test

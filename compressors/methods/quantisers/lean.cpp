@@ -1,22 +1,20 @@
-// lean: rotated blocks of 64, in 1 to 4 bits or 8. It is unbiased, so it needs no error feedback.
+// lean: blocks of 64 elements, in 1 to 4 bits or 8. It is unbiased, so it needs no error feedback.
 // Zeros decode to zeros, a block with an infinity or a NaN to NaN, and all else to finite numbers.
 //
-// Columns    A rotation spreads the noise of a large element over its whole block, and Adam then
-//            holds the small ones back. So each column of a matrix is first divided by a power of
-//            two that follows its size in a tile of 64 rows, and multiplied by it after decoding.
-//            That size follows the column's norm, as lean_columns.hpp explains. It does not depend
-//            on the random numbers, so it adds no bias.
+// Columns    The large elements of a block add noise to the small ones, and Adam then holds those
+//            back. So each column of a matrix is first divided by a power of two that follows its
+//            norm in a tile of 64 rows, and multiplied by it after decoding. The scales do not
+//            depend on the random numbers, so they add no bias.
 //
-// Operator   With 3 bits or more the rotated block gets a subtractive dither.
-//            y = H (r x / 64) for a block x, padded with zeros: r are random signs, H is the
-//            Walsh-Hadamard matrix of 1 and -1, by butterflies of distance 1, 2, ... 32 in fp32.
-//            Codes have w = bits, or bits - 1 if the block has zeros. With c = 2^(w-1) - 2, a dither d
-//            from 1 to 2 for each place, and s the bf16 just above max|y| / (c + 1.5):
-//            q = y * (1 / s) + d + c, rounded to nearest even;  C(x) = r s H (q - c - d).
-// Source     the rotation is that of +hadamard, on fewer elements; the dither is the textbook's.
-// Draws      all blocks of a gradient share their signs in a step. A dither is the sum of a draw for
-//            its place and one for its block, modulo 1: any two are independent.
-// Bias       unbiased, variance 64 s^2 / 12 for each element that is not zero
+// Operator   With 3 bits or more, y = asinh(x / a) is rounded with a subtractive dither. The knee a
+//            lies near the geometric mean of the block's magnitudes, and the levels of y have a
+//            step D that just covers the largest one. With a dither d that is uniform in
+//            [-1/2, 1/2]:  q = round(y / D + d),  C(x) = a sinh((q - d) D) / E[cosh(d D)].
+//            A block with zeros gives up one level for them.
+// Source     Schuchman, 1964: the error of y is uniform and independent of x. So E[sinh] of it is 0.
+// Draws      each block has 32 random bits, from which a multiplicative generator makes its dithers.
+// Bias       unbiased from 2^-100 to an eighth of the largest float; the variance of an element that
+//            is not zero is about (x^2 + a^2) D^2 / 12
 //
 // Operator   With 1 or 2 bits the nearest levels are scaled to be unbiased.
 //            y = R x with R = H t G H' r. H' transforms each half of the block, G turns each pair of
@@ -30,14 +28,16 @@
 // Bias       none that 20,000 draws show; the squared error is 0.13 (2 bits) or 0.57 of the block's
 //            squared norm. compressors/wire/lean_narrow.hpp says what zeros cost.
 //
-// Wire       PayloadHeader (16 bytes); flags = bits, plus 0x40 with columns; version 2 below 3 bits
+// Wire       PayloadHeader (16 bytes); flags = bits, plus 0x40 with columns; version 4, or 2 below
+//            3 bits. lean_v1.cpp decodes version 1.
 //            B = ceil(count / 64) blocks of 8 `bits` bytes
 //            with C columns, for each of T tiles: ceil(C / 8) words with 4 bits of each exponent
-//            B steps s, bf16; the sign bit says that the block has zeros
+//            B times 16 bits of metadata
 //            the seed, 8 bytes
 //            with columns, for each tile: ceil(C / 32) bytes with the bases of those exponents
-//            compressors/wire/lean_format.hpp and lean_columns.hpp have the details
-// Size       24 + (8 bits + 2) B + (4 ceil(C / 8) + ceil(C / 32)) T; fixed
+//            With fewer than 16 rows and at least 3 bits, the scales are only ceil(C / 32) words.
+//            The headers compressors/wire/lean_*.hpp have the details.
+// Size       24 + (8 bits + 2) B + (4 ceil(C / 8) + ceil(C / 32)) T at most; fixed
 // Exchange   recompress. The noise of the sum's encoding does not average out over the ranks, so
 //            two ranks swap their payloads instead. With more ranks and fewer than 3 bits, the
 //            sum gets one bit more.
@@ -50,6 +50,7 @@
 #include "compressors/kernels/kernels.hpp"
 #include "compressors/kernels/lean_columns.hpp"
 #include "compressors/methods.hpp"
+#include "compressors/methods/quantisers/lean_v1.hpp"
 #include "compressors/recipe.hpp"
 #include "compressors/run_decoder.hpp"
 #include "compressors/wire/payload.hpp"
@@ -141,6 +142,8 @@ class Lean final : public Compressor, public RunwiseMethod, public HasRecipe {
 
   void decompress(std::span<const std::byte> payload, const SliceContext& context,
                   std::span<float> output) const override {
+    if (!lean::is_narrow(bits_) && is_lean_v1(payload))
+      return decode_lean_v1(traits_, bits_, payload, output);
     runs_of(payload, context, output.size()).write_next(output);
   }
   void decompress_add(std::span<const std::byte> payload, const SliceContext& context, float scale,

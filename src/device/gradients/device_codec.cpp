@@ -242,9 +242,17 @@ Task<std::size_t> DeviceCodec::encode_sum(std::span<const Piece> pieces,
   for (const PayloadMessage& payload : payloads) co_await unpack(pieces, payload);
   {
     const DeviceSlice::Step step(slice_);
-    if (job_.is_relayed) slice_.begin_share(pieces);
-    for (const PayloadMessage& payload : payloads)
-      decode(*job_.compressor, pieces, payload, &payload != payloads.data());
+    const bool is_fused = slice_.is_fused(*job_.compressor);
+    if (job_.is_relayed || is_fused) slice_.begin_share(pieces);
+    for (const PayloadMessage& payload : payloads) {
+      const bool is_first = &payload == payloads.data();
+      if (is_fused) {
+        const auto message = upload(*job_.compressor, pieces, {&payload, 1});
+        slice_.add_to_share(pieces, message.data(), is_first, &payload == &payloads.back());
+      } else {
+        decode(*job_.compressor, pieces, payload, !is_first);
+      }
+    }
     encode_with(*job_.reducer, pieces, true, out);
     slice_.end_share();
     if (job_.is_relayed) slice_.status().fetch(stream_);  // this rank never comes to deliver()
@@ -280,6 +288,8 @@ gpu::BufferLease DeviceCodec::upload(const Compressor& compressor, std::span<con
   const std::size_t room = room_for(compressor, pieces);
   auto payloads = slice_.acquire(messages.size() * room);
   std::byte* to = payloads.data();
+  std::span<const std::byte> run;  // Adjacent messages take a single copy.
+  const auto copy_run = [&] { copy(std::exchange(to, to + run.size()), run.data(), run.size()); };
   for (const PayloadMessage& message : messages) {
     check_payloads(pieces, message);
     if (!is_coded() && message.bytes.size() != room)
@@ -288,9 +298,15 @@ gpu::BufferLease DeviceCodec::upload(const Compressor& compressor, std::span<con
                              std::to_string(message.bytes.size()) + " bytes, not " +
                              std::to_string(room),
                          {}, message.sender));
-    if (room > 0) copy(to, is_coded() ? unpacked(message) : message.bytes.data(), room);
-    to += room;
+    if (room == 0) continue;
+    const std::byte* const from = is_coded() ? unpacked(message) : message.bytes.data();
+    if (from != run.data() + run.size()) {
+      copy_run();
+      run = {from, 0};
+    }
+    run = {run.data(), run.size() + room};
   }
+  copy_run();
   return payloads;
 }
 
@@ -323,7 +339,8 @@ Task<> DeviceCodec::store_sum(std::span<const PayloadMessage> payloads) {
   } else if (slice_.is_fused(*job_.compressor)) {
     const DeviceSlice::Step step(slice_);
     const auto all = upload(*job_.compressor, parts(), payloads);
-    slice_.decode_results(*job_.compressor, parts(), all.data(), payloads.size(), true);
+    slice_.decode_results(*job_.compressor, parts(), all.data(), payloads.size(),
+                          DeviceSlice::Result::kAverage);
   } else {
     const DeviceSlice::Step step(slice_);
     gpu::check(cudaMemsetAsync(slice_.values(), 0, count() * sizeof(float), stream_.get()),
@@ -341,15 +358,17 @@ Task<> DeviceCodec::store(std::span<const Pieces> shares,
   {
     const DeviceSlice::Step step(slice_);
     for (std::size_t i = 0; i < shares.size(); ++i) {
-      if (job_.is_relayed) {
+      if (slice_.is_fused(*job_.reducer)) {
+        using enum DeviceSlice::Result;
+        const auto one = upload(*job_.reducer, shares[i], payloads.subspan(i, 1));
+        slice_.decode_results(*job_.reducer, shares[i], one.data(), 1,
+                              job_.is_relayed ? kAddedToOwn : kAsDecoded);
+      } else if (job_.is_relayed) {
         slice_.begin_share(shares[i]);
         slice_.load_own(shares[i]);
         decode(*job_.reducer, shares[i], payloads[i], true);
         slice_.store(shares[i]);
         slice_.end_share();
-      } else if (slice_.is_fused(*job_.reducer)) {
-        const auto one = upload(*job_.reducer, shares[i], payloads.subspan(i, 1));
-        slice_.decode_results(*job_.reducer, shares[i], one.data(), 1, false);
       } else {
         decode(*job_.reducer, shares[i], payloads[i], false);
       }
@@ -407,12 +426,12 @@ SliceMemory codec_memory(const ExchangeDevice& device, const SliceJob& job, int 
     std::size_t share = 0, payload = 0;
     for (const Pieces& pieces : share_out(job, ranks)) {
       if (pieces.empty()) continue;
-      share = std::max(share, pieces.back().at + pieces.back().count - pieces.front().at);
+      share = std::max(share, share_bytes(pieces));
       payload = std::max({payload, room_for(compressor, pieces), room_for(*job.reducer, pieces)});
     }
     payloads = 2 * BufferPool::lease_bytes(payload);  // A share may not fit the last one's hole.
-    if (job.is_relayed)
-      values = std::max(is_fused ? 0 : values, BufferPool::lease_bytes(share * sizeof(float)));
+    if (job.is_relayed || is_fused)
+      values = std::max(is_fused ? 0 : values, BufferPool::lease_bytes(share));
   } else if (job.over_senders) {
     values += BufferPool::lease_bytes(2 * job.count() * sizeof(float));
   } else if (is_fused) {

@@ -45,6 +45,17 @@ std::uint32_t own_encoder(const Operation& op, const SliceJob& job) {
   return are_added ? job.parts.front().context.rank : encoder_of(op, job, op.rank());
 }
 
+/// Returns the floats from a piece of a share to the next, which keep both aligned to 16 bytes.
+static std::size_t share_stride(const Piece& piece) {
+  return (piece.count + 3) / 4 * 4;
+}
+
+std::size_t share_bytes(std::span<const Piece> pieces) {
+  std::size_t count = 0;
+  for (const Piece& piece : pieces) count += share_stride(piece);
+  return count * sizeof(float);
+}
+
 std::size_t values_bytes(const SliceJob& job) {
   const bool may_keep_gradient = job.has_rounds() && job.owner != SliceJob::kAll;
   if (job.dtype == DType::Float32 && job.parts.size() == 1 && !may_keep_gradient) return 0;
@@ -87,8 +98,7 @@ float* DeviceSlice::values() {
 void DeviceSlice::begin_share(std::span<const Piece> pieces) {
   if (pieces.empty()) return;
   share_at_ = pieces.front().at;
-  const std::size_t count = pieces.back().at + pieces.back().count - share_at_;
-  share_ = acquire(count * sizeof(float));
+  share_ = acquire(share_bytes(pieces));
 }
 
 void DeviceSlice::load_own(std::span<const Piece> pieces) {
@@ -101,9 +111,12 @@ void DeviceSlice::load_own(std::span<const Piece> pieces) {
 }
 
 void DeviceSlice::store(std::span<const Piece> pieces) {
-  for (const Piece& piece : pieces)
-    gpu::convert(stream_, values_of(piece), DType::Float32,
-                 piece.part->result + piece.begin * element(), job_.dtype, piece.count);
+  for (const Piece& piece : pieces) {
+    const void* const values = values_of(piece);
+    gpu::gather(stream_, {&values, 1}, DType::Float32, 1,
+                piece.part->result + piece.begin * element(), job_.dtype, piece.count,
+                saturation_limit(job_, op_.size()));
+  }
   has_results_ = true;
 }
 
@@ -152,6 +165,10 @@ void DeviceSlice::move_elements(bool gathering) {
   }
 }
 
+float DeviceSlice::divisor() const {
+  return job_.op == ReduceOp::Average ? static_cast<float>(op_.size()) : 1;
+}
+
 void DeviceSlice::average(const Piece& piece) {
   if (job_.op == ReduceOp::Average)
     gpu::divide(stream_, values_of(piece), piece.count, static_cast<float>(op_.size()));
@@ -159,21 +176,16 @@ void DeviceSlice::average(const Piece& piece) {
 
 void DeviceSlice::encode(const Compressor& compressor, std::span<const Piece> pieces, bool reducing,
                          std::byte* out) {
+  if (is_fused(compressor)) return encode_fused(compressor, pieces, reducing, out);
   const gpu::DeviceCompressor& coder = device_.coder(compressor);
   const auto me = own_encoder(op_, job_);
   for (const Piece& piece : pieces) {
     CompressorState* state = reducing ? piece.part->reducer_state : piece.part->state;
     if (reducing) average(piece);
     const SliceContext context = context_of(piece, reducing ? kReducerRank : me);
-    if (!reducing && is_fused(compressor)) {
-      const DType dtype = job_.input_dtype();
-      coder.compress(stream_, piece.part->data + piece.begin * element_bytes(dtype), dtype,
-                     piece.count, context, out);
-    } else {
-      coder.compress(stream_, reducing ? values_of(piece) : input_of(piece), piece.count, context,
-                     device_state_of(state), out,
-                     coder_workspace(coder.workspace_bytes(piece.count)));
-    }
+    coder.compress(stream_, reducing ? values_of(piece) : input_of(piece), piece.count, context,
+                   device_state_of(state), out,
+                   coder_workspace(coder.workspace_bytes(piece.count)));
     out += payload_stride(coder.payload_room(piece.count, piece.columns()));
   }
 }
@@ -196,17 +208,59 @@ bool DeviceSlice::is_fused(const Compressor& compressor) const {
   return job_.dtype != DType::Float64 && device_.coder(compressor).is_fused();
 }
 
-void DeviceSlice::decode_results(const Compressor& compressor, std::span<const Piece> pieces,
-                                 const std::byte* payloads, std::size_t senders, bool averages) {
+void DeviceSlice::encode_fused(const Compressor& compressor, std::span<const Piece> pieces,
+                               bool reducing, std::byte* out) {
   const gpu::DeviceCompressor& coder = device_.coder(compressor);
-  gpu::DeviceCompressor::Sum sum{payloads, senders, room_for(compressor, pieces)};
-  if (averages && job_.op == ReduceOp::Average) sum.divisor = static_cast<float>(op_.size());
+  const DType dtype = reducing ? DType::Float32 : job_.input_dtype();
+  const std::uint32_t encoder = reducing ? kReducerRank : own_encoder(op_, job_);
+  std::vector<gpu::DeviceCompressor::FusedInput> parts;
+  std::size_t in_share = 0;
   for (const Piece& piece : pieces) {
-    sum.columns = piece.columns();
-    coder.decompress_to(stream_, sum, piece.part->result + piece.begin * element(), job_.dtype,
-                        piece.count, *status_);
-    sum.first += payload_stride(coder.payload_room(piece.count, piece.columns()));
+    const void* input = nullptr;
+    if (reducing)
+      input = share_.as<float>() + std::exchange(in_share, in_share + share_stride(piece));
+    else
+      input = piece.part->data + piece.begin * element_bytes(dtype);
+    parts.push_back(
+        {input, piece.count, context_of(piece, encoder), out, reducing ? 0 : piece.row_gap()});
+    out += payload_stride(coder.payload_room(piece.count, piece.columns()));
   }
+  coder.compress_parts(stream_, parts, dtype);
+}
+
+void DeviceSlice::add_to_share(std::span<const Piece> pieces, const std::byte* payloads,
+                               bool is_first, bool is_last) {
+  const gpu::DeviceCompressor& coder = device_.coder(*job_.compressor);
+  std::vector<gpu::DeviceCompressor::FusedOutput> parts;
+  auto* values = share_.as<float>();
+  for (const Piece& piece : pieces) {
+    parts.push_back({payloads, values, is_first ? nullptr : values, piece.count, piece.columns()});
+    payloads += payload_stride(coder.payload_room(piece.count, piece.columns()));
+    values += share_stride(piece);
+  }
+  coder.decompress_parts(stream_, parts, {.divisor = is_last ? divisor() : 1}, *status_);
+}
+
+void DeviceSlice::decode_results(const Compressor& compressor, std::span<const Piece> pieces,
+                                 const std::byte* payloads, std::size_t senders, Result result) {
+  const gpu::DeviceCompressor& coder = device_.coder(compressor);
+  const gpu::DeviceCompressor::Sum sum{.dtype = job_.dtype,
+                                       .payloads = senders,
+                                       .stride = room_for(compressor, pieces),
+                                       .divisor = result == Result::kAverage ? divisor() : 1,
+                                       .limit = saturation_limit(job_, op_.size()),
+                                       .addend_dtype = job_.input_dtype(),
+                                       .addend_divisor = divisor()};
+  std::vector<gpu::DeviceCompressor::FusedOutput> parts;
+  for (const Piece& piece : pieces) {
+    const std::byte* const own = result == Result::kAddedToOwn
+                                     ? piece.part->data + piece.begin * element_bytes(sum.addend_dtype)
+                                     : nullptr;
+    parts.push_back({payloads, piece.part->result + piece.begin * element(), own, piece.count,
+                     piece.columns(), piece.row_gap()});
+    payloads += payload_stride(coder.payload_room(piece.count, piece.columns()));
+  }
+  coder.decompress_parts(stream_, parts, sum, *status_);
   has_results_ = true;
 }
 

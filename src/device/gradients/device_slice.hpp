@@ -49,8 +49,9 @@ class DeviceSlice {
     return share_.data() != nullptr ? share_.as<float>() + (piece.at - share_at_)
                                     : values() + piece.at;
   }
-  /// Until end_share(), only `pieces`, which follow each other, have values, in memory of their
-  /// own. A relayed slice so leaves the gradient alone, and takes no fp32 copy of all of it.
+  /// Until end_share(), only `pieces` have values, in memory of their own. That leaves the gradient
+  /// alone, and takes no fp32 copy of all of it. Unless the compressor is fused, the pieces must
+  /// follow each other.
   void begin_share(std::span<const Piece> pieces);
   void end_share() { share_ = {}; }
   /// The values of `pieces` become this rank's elements, or their part of an average.
@@ -79,10 +80,20 @@ class DeviceSlice {
 
   /// Whether the compressor's kernels read and write the gradients' own type.
   bool is_fused(const Compressor& compressor) const;
-  /// For such a compressor: the results of `pieces` become the sum of `senders` messages, which lie
-  /// one after the other at `payloads`. With `averages`, as the job asks.
+  // The next three calls are for such a compressor. Their launches do not grow with the pieces.
+  /// What decode_results() makes of the sum of its messages.
+  enum class Result { kAsDecoded, kAverage, kAddedToOwn };
+  /// The results of `pieces` come from the sum of `senders` messages, which lie one after the other
+  /// at `payloads`. They are divided only if the job is to average.
   void decode_results(const Compressor& compressor, std::span<const Piece> pieces,
-                      const std::byte* payloads, std::size_t senders, bool averages);
+                      const std::byte* payloads, std::size_t senders, Result result);
+  /// Adds one message to the values of the share. The first one replaces them, and after the last
+  /// one they are averaged, if the job is to average.
+  void add_to_share(std::span<const Piece> pieces, const std::byte* payloads, bool is_first,
+                    bool is_last);
+  /// Encodes the gradients' elements, or with `reducing` the values of the share.
+  void encode_fused(const Compressor& compressor, std::span<const Piece> pieces, bool reducing,
+                    std::byte* out);
 
   /// At least `bytes` of scratch, for what follows in the stream.
   std::span<std::byte> workspace(std::size_t bytes);
@@ -91,6 +102,7 @@ class DeviceSlice {
 
  private:
   void move_elements(bool gathering);
+  float divisor() const;
   std::span<std::byte> coder_workspace(std::size_t bytes);
 
   ExchangeDevice& device_;
@@ -109,6 +121,8 @@ class DeviceSlice {
 
 /// The number with which this rank draws when it encodes its own elements, as the CPU's codec does.
 std::uint32_t own_encoder(const Operation& op, const SliceJob& job);
+/// The bytes that DeviceSlice::begin_share() takes.
+std::size_t share_bytes(std::span<const Piece> pieces);
 /// The most that DeviceSlice::values() takes of a pool.
 std::size_t values_bytes(const SliceJob& job);
 /// The workspace in which the job's coders can encode and decode any of its pieces.

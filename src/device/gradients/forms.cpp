@@ -35,6 +35,7 @@ const gpu::twins::SparseTwin* ExchangeDevice::sparse_twin(const SliceJob& job) c
 
 bool ExchangeDevice::goes_to_peers(const SliceJob& job) const {
   if (!peers_ || !job.may_sum_locally() || job.has_rounds()) return false;
+  if (has_panels(job, group_->size())) return false;  // Their kernels share out whole tiles.
   const auto unit = share_units_.find(job.compressor.get());
   const bool has_shares_of_cpu = unit != share_units_.end() && unit->second == 0;
   return !has_shares_of_cpu && sparse_twin(job) == nullptr;

@@ -49,6 +49,26 @@ std::size_t packed_bytes(const SliceJob& job, const SliceShares& shares) {
   return bytes;
 }
 
+/// Returns the parts of a share, of which those are joined whose data and results follow each other
+/// in memory, as far as these are used. The matrices of a flat gradient so take a single launch.
+std::vector<SlicePart> joined_parts(const SliceShare& share, std::size_t element, bool uses_data,
+                                    bool uses_results) {
+  std::vector<SlicePart> runs;
+  for (const SlicePart& part : share.parts) {
+    if (part.count == 0) continue;
+    if (!runs.empty()) {
+      SlicePart& last = runs.back();
+      if ((!uses_data || last.data + last.count * element == part.data) &&
+          (!uses_results || last.result + last.count * element == part.result)) {
+        last.count += part.count;
+        continue;
+      }
+    }
+    runs.push_back(part);
+  }
+  return runs;
+}
+
 class InsideHostGpus final : public InsideHost {
  public:
   InsideHostGpus(ExchangeDevice& device, Operation& op, const SliceJob& job,
@@ -127,8 +147,9 @@ Task<> InsideHostGpus::offer(std::uint64_t hop, const std::vector<Parcel>& out,
       const gpu::DeviceGuard guard(device_.device());
       for (const auto& [share, place] : places) {
         std::byte* to = room + place;
-        for (const SlicePart& part : share->parts) {
-          const std::byte* const from = hop == kReduceHop ? part.data : part.result;
+        const bool reduces = hop == kReduceHop;
+        for (const SlicePart& part : joined_parts(*share, element_, reduces, !reduces)) {
+          const std::byte* const from = reduces ? part.data : part.result;
           gpu::copy_by_kernel(stream_, to, from, part.count * element_,
                               slot ? outbox->copy_blocks() : gpu::kPcieBlocks);
           to += part.count * element_;
@@ -209,7 +230,7 @@ void InsideHostGpus::add_up(const Sources& sources) {
     sums_ = device_.acquire(device_.shared()->held(), shares_.own->count * sizeof(float), stream_);
   const auto place = std::ranges::lower_bound(shares_.peers, op_.rank()) - shares_.peers.begin();
   std::size_t at = 0;
-  for (const SlicePart& part : shares_.own->parts) {
+  for (const SlicePart& part : joined_parts(*shares_.own, element_, true, is_result)) {
     std::vector<const void*> terms;
     for (const std::byte* const source : sources) terms.push_back(source + at * element_);
     terms.insert(terms.begin() + place, part.data);
@@ -249,7 +270,7 @@ Task<> InsideHostGpus::spread() {
     const unsigned blocks = has_messages ? gpu::kPcieBlocks : outbox->copy_blocks();
     for (std::size_t i = 0; i < in.size(); ++i) {
       const std::byte* from = sources[i];
-      for (const SlicePart& part : in[i].share->parts) {
+      for (const SlicePart& part : joined_parts(*in[i].share, element_, false, true)) {
         gpu::copy_by_kernel(stream_, part.result, from, part.count * element_, blocks);
         from += part.count * element_;
       }

@@ -112,6 +112,7 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
   for (const auto& [gradient, offset, count] : planned.segments) {
     const Place& place = places_[gradient];
     const PlannedGradient& own = plan_->gradients[gradient];
+    const Matrix matrix = begins ? Matrix{} : matrix_at(own.matrices, offset);
     job->parts.push_back(
         {gradient,
          offset,
@@ -120,9 +121,11 @@ std::shared_ptr<runtime::SliceJob> ExchangeMemory::make_job(std::uint32_t slice,
          place.result == nullptr ? nullptr : place.result + offset * element_bytes(first.dtype),
          place.state,
          place.reducer_state,
-         {plan_->seed, step, own.name_hash, offset, rank_,
-          begins ? 0 : columns_at(own.matrices, offset)},
+         {plan_->seed, step, own.name_hash, offset, rank_, matrix.columns},
          own.shape});
+    // Residuals lie in the order of the elements, and only the fused GPU kernels can skip columns.
+    if (!own.has_state && traits.fixed_size && own.dtype != DType::Float64)
+      job->parts.back().splittable_count = matrix.count;
   }
   if (job->count() == 0) return job;
   const bool shares_state = first.has_state && !first.owner && !begins &&

@@ -5,6 +5,7 @@
 #include <tuple>
 
 #include "compressors/kernels/convert.hpp"
+#include "conformance/hard_tensors.hpp"
 #include "cuda/compressor_support.hpp"
 #include "cuda/copies.hpp"
 #include "cuda/core/error.hpp"
@@ -60,13 +61,17 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
   }
   /// What `output` becomes. It may be longer than `count` elements.
   Bytes decoded(const Bytes& payloads, DeviceCompressor::Sum sum, const Bytes& output,
-                std::size_t count, std::size_t shift = 0, Code expected = Code::Ok) const {
+                DeviceCompressor::FusedOutput part, std::size_t shift = 0, bool add = false,
+                Code expected = Code::Ok) const {
     const Stream stream;
     const DecodeStatus status(stream);
     const DeviceBuffer from = uploaded(payloads), to = uploaded(output, shift);
-    sum.first = from.data();
-    sum.stride = stride(count);
-    coder_->decompress_to(stream, sum, to.data() + shift, dtype(), count, status);
+    sum.dtype = sum.addend_dtype = dtype();
+    sum.stride = stride(part.count);
+    part.payload = from.data();
+    part.output = to.data() + shift;
+    part.addend = add ? part.output : nullptr;
+    coder_->decompress_parts(stream, {&part, 1}, sum, status);
     status.fetch(stream);
     stream.synchronize();
     EXPECT_EQ(status.status().code(), expected);
@@ -83,13 +88,14 @@ class DeviceLean : public testing::TestWithParam<std::tuple<int, DType>> {
     const Bytes input = narrowed(values);
     const Bytes expected = tersum::test::encode(*cpu_, widened(input), context);
     const DeviceBuffer from = uploaded(input, shift), payload(expected.size());
-    coder_->compress(stream, from.data() + shift, dtype(), count, context, payload.data());
+    const DeviceCompressor::FusedInput part{from.data() + shift, count, context, payload.data()};
+    coder_->compress_parts(stream, {&part, 1}, dtype());
     stream.synchronize();
     ASSERT_TRUE(downloaded(payload) == expected);
     Floats arrived = tersum::test::decode(*cpu_, expected, count, context);
     arrived.resize(count + 9, 7);  // these stay
-    const Bytes found =
-        decoded(expected, {.columns = columns}, narrowed(Floats(count + 9, 7)), count, shift);
+    const Bytes found = decoded(expected, {}, narrowed(Floats(count + 9, 7)),
+                                {.count = count, .columns = columns}, shift);
     ASSERT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(arrived))));
   }
 
@@ -113,6 +119,48 @@ TEST_P(DeviceLean, ScalesColumnsWithTheBitsOfTheCpu) {
       SCOPED_TRACE(kind + ", " + std::to_string(columns));
       compare(make_input(kind, count, 1), columns == 128 ? element_bytes(dtype()) : 0, 0, columns);
     }
+  }
+}
+
+// More parts than one launch takes, of which some are empty, thin, or have gaps between their rows.
+TEST_P(DeviceLean, ATableOfHardTensorsHasTheBitsOfTheCpu) {
+  const bool is_half = dtype() == DType::Float16;
+  std::vector<DeviceBuffer> arrays, payloads;
+  std::vector<DeviceCompressor::FusedInput> inputs;
+  std::vector<DeviceCompressor::FusedOutput> outputs;
+  std::vector<Bytes> expected_payloads, expected_arrays;
+  for (unsigned seed = 0; seed < 70; ++seed) {
+    auto [x, columns] = tersum::test::hard_tensor(seed, is_half ? -24 : -149, is_half ? 16 : 128);
+    if (seed == 20) x.clear();
+    const std::uint32_t gap = columns == 0 ? 0 : seed % 3 * 4;
+    const auto with_gaps = [&, columns = columns](const Floats& values) {
+      Floats spread;
+      for (std::size_t i = 0; i < values.size(); ++i) {
+        spread.push_back(values[i]);
+        if (gap != 0 && (i + 1) % columns == 0) spread.resize(spread.size() + gap, 7);
+      }
+      spread.push_back(7);
+      return narrowed(spread);
+    };
+    const SliceContext context{.key = seed, .columns = columns};
+    const Bytes& payload =
+        expected_payloads.emplace_back(tersum::test::encode(*cpu_, widened(narrowed(x)), context));
+    expected_arrays.push_back(with_gaps(tersum::test::decode(*cpu_, payload, x.size(), context)));
+    std::byte* const array = arrays.emplace_back(uploaded(with_gaps(x))).data();
+    std::byte* const room = payloads.emplace_back(payload.size()).data();
+    inputs.push_back({array, x.size(), context, room, gap});
+    outputs.push_back({room, array, nullptr, x.size(), columns, gap});
+  }
+  const Stream stream;
+  const DecodeStatus status(stream);
+  coder_->compress_parts(stream, inputs, dtype());
+  coder_->decompress_parts(stream, outputs, {dtype()}, status);
+  stream.synchronize();
+  for (std::size_t i = 0; i < arrays.size(); ++i) {
+    ASSERT_TRUE(downloaded(payloads[i]) == expected_payloads[i]) << i;
+    ASSERT_TRUE(bits_of_sums(widened(downloaded(arrays[i]))) ==
+                bits_of_sums(widened(expected_arrays[i])))
+        << i;
   }
 }
 
@@ -151,8 +199,8 @@ TEST_P(DeviceLean, AddsPayloadsInTheirOrderAndDivides) {
              add || rank > 0);
       const auto divisor = static_cast<float>(ranks);
       for (float& value : sum) value /= divisor;
-      const Bytes found =
-          decoded(payloads, {.payloads = ranks, .divisor = divisor, .add = add}, before, kCount);
+      const Bytes found = decoded(payloads, {.payloads = ranks, .divisor = divisor}, before,
+                                  {.count = kCount}, 0, add);
       EXPECT_TRUE(bits_of_sums(widened(found)) == bits_of_sums(widened(narrowed(sum))))
           << ranks << " " << add;
     }
@@ -167,7 +215,8 @@ TEST_P(DeviceLean, OneBadHeaderAmongSeveralLeavesTheOutputAlone) {
     send(make_input("gaussian", kCount, rank), payloads, sum, true);
   payloads[stride(kCount) + 3] ^= std::byte{1};
   const Bytes before = narrowed(Floats(kCount, 7));
-  EXPECT_TRUE(decoded(payloads, {.payloads = 3}, before, kCount, 0, Code::Protocol) == before);
+  EXPECT_TRUE(decoded(payloads, {.payloads = 3}, before, {.count = kCount}, 0, false,
+                      Code::Protocol) == before);
 }
 
 TEST_P(DeviceLean, RefusesWhatItCannotDo) {
@@ -175,14 +224,16 @@ TEST_P(DeviceLean, RefusesWhatItCannotDo) {
   const DecodeStatus status(stream);
   const DeviceBuffer room(4096);
   std::byte* const at = room.data();
-  EXPECT_THROW(coder_->compress(stream, at, DType::Int32, 64, {}, at), Error);
-  EXPECT_THROW(coder_->decompress_to(stream, {at, 0}, at, dtype(), 64, status), Error);
-  EXPECT_THROW(coder_->decompress_to(stream, {at, 2, 32}, at, dtype(), 64, status), Error);
-  EXPECT_THROW(coder_->decompress_to(stream, {at, 2, 72}, at, dtype(), 64, status), Error);
+  const DeviceCompressor::FusedInput in[]{{at, 64, {}, at}};
+  const DeviceCompressor::FusedOutput out[]{{at, at, nullptr, 64}};
+  EXPECT_THROW(coder_->compress_parts(stream, in, DType::Int32), Error);
+  EXPECT_THROW(coder_->decompress_parts(stream, out, {dtype(), 0}, status), Error);
+  EXPECT_THROW(coder_->decompress_parts(stream, out, {dtype(), 2, 32}, status), Error);
+  EXPECT_THROW(coder_->decompress_parts(stream, out, {dtype(), 2, 72}, status), Error);
   const auto other = DeviceCompressor::make(*make_compressor("qint"));
   EXPECT_FALSE(other->is_fused());
-  EXPECT_THROW(other->compress(stream, at, dtype(), 64, {}, at), Error);
-  EXPECT_THROW(other->decompress_to(stream, {at}, at, dtype(), 64, status), Error);
+  EXPECT_THROW(other->compress_parts(stream, in, dtype()), Error);
+  EXPECT_THROW(other->decompress_parts(stream, out, {dtype()}, status), Error);
 }
 
 INSTANTIATE_TEST_SUITE_P(All, DeviceLean,

@@ -19,13 +19,14 @@ class Three(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.tall, self.thin = nn.Linear(256, 256, bias=False), nn.Linear(256, 32, bias=False)
+        self.tall, self.thin = nn.Linear(256, 256, bias=False), nn.Linear(4096, 2, bias=False)
         self.turned = nn.Parameter(torch.zeros(256, 256).T)  # Its memory has the other order.
 
     def forward(self, x, y):
-        x = x * torch.where(torch.arange(256, device=x.device) % 64 == 5, 3000.0, 1.0)
+        is_outlier = torch.arange(256, device=x.device) % 64 == 5
+        x, extreme = (x * torch.where(is_outlier, factor, 1.0) for factor in (3000.0, 3e5))
         outputs = self.tall(x) + x @ self.turned
-        return (outputs * y).sum() + (self.thin(x) * y[:, :32]).sum()
+        return (outputs * y).sum() + (self.thin(extreme.repeat(1, 16)) * y[:, :2]).sum()
 
 
 def noise_after_steps(rank, kind, rules):
