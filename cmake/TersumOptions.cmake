@@ -30,7 +30,6 @@ set(CMAKE_UNITY_BUILD_BATCH_SIZE 28)
 
 # tersum_unity_by_folder(<target> [<folder>+<folder>...]): each folder's sources are compiled together, so a new file changes
 # no other folder's. Folders that a + joins are compiled together too, which spares their common headers and templates.
-# With TERSUM_QUICK they stay apart, so that a change builds sooner.
 function(tersum_unity_by_folder target)
   set_target_properties(${target} PROPERTIES UNITY_BUILD_MODE GROUP)
   get_target_property(sources ${target} SOURCES)
@@ -38,7 +37,7 @@ function(tersum_unity_by_folder target)
     cmake_path(ABSOLUTE_PATH source)
     cmake_path(RELATIVE_PATH source OUTPUT_VARIABLE path)
     string(REGEX MATCH "^[a-z]+" folder ${path})
-    if(NOT TERSUM_QUICK AND "${ARGN}" MATCHES "(^|;)(([a-z+]+\\+)?${folder}(\\+[a-z+]+)?)(;|$)")
+    if("${ARGN}" MATCHES "(^|;)(([a-z+]+\\+)?${folder}(\\+[a-z+]+)?)(;|$)")
       string(REPLACE + _ folder ${CMAKE_MATCH_2})
     endif()
     set_source_files_properties(${source} PROPERTIES UNITY_GROUP ${folder})

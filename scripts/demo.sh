@@ -39,8 +39,8 @@ trap 'trap - TERM && kill 0' INT TERM
 install_python scripts/demo/requirements.txt torch transformers matplotlib &
 installer=$!
 echo "== Building the library"
-build release tersum || is_broken=1
+build dev tersum || is_broken=1
 wait "$installer"
 [ -z "${is_broken:-}" ]
 trap - INT TERM
-exec "$python" scripts/demo/main_job.py build/release build/demo "${options[@]}" 9>&-
+exec "$python" scripts/demo/main_job.py build/dev build/demo "${options[@]}" 9>&-

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the manual into build/site, checks its site and wording, and runs the guide's code. The last line counts the checks.
-# That needs the release build and its Python (see scripts/test.sh). Arguments are for the guide's pytest.
+# That needs the dev build and its Python (see scripts/test.sh). Arguments are for the guide's pytest.
 #
 #   scripts/docs.sh --site    all but the guide's code, which needs Python 3.11 and Doxygen, and no build
 set -uo pipefail
@@ -48,12 +48,12 @@ check() {
 
 check "$tools/bin/python" --noconftest tests/manual/test_api.py
 if [ "${1:-}" != --site ]; then
-  [[ -x $python && -x build/release/src/tools/tersum-plan ]] || fail "Tersum is not built: run scripts/test.sh --build release"
+  [[ -x $python && -x build/dev/src/tools/tersum-plan ]] || fail "Tersum is not built: run scripts/test.sh --build"
   if ! "$python" -c 'import importlib.util as u, sys; sys.exit(not all(map(u.find_spec, sys.argv[1:])))' accelerate transformers; then
     { [ -z "${TERSUM_TORCH_PYTHON:-}" ] && scripts/common/progress.sh "$log" "$python" -m pip install -r tests/frameworks/requirements.txt; } ||
       fail "$python lacks the Trainer: $python -m pip install -r tests/frameworks/requirements.txt"
   fi
-  PYTHONPATH=$PWD/build/release/python:$PWD/tests/harness/startup check "$python" tests/manual/test_guide.py "$@"
+  PYTHONPATH=$PWD/build/dev/python:$PWD/tests/harness/startup check "$python" tests/manual/test_guide.py "$@"
 fi
 echo "The manual is in build/site/index.html"
 echo "$passed passed, $failed failed"

@@ -4,14 +4,15 @@
 #   scripts/test.sh                       the everyday tier: every module, DDP, FSDP2 and TERSUM_AUTO
 #   scripts/test.sh --ci                  the CI tier on CPUs; it installs the frameworks, Slurm and two MPIs
 #   scripts/test.sh --long                the long tier on CPUs
+#   scripts/test.sh --all                 all three tiers on CPUs
 #   scripts/test.sh --changed [COMMIT]    CI's tests of what differs from COMMIT (HEAD), and the everyday tests of the layers above
 #   scripts/test.sh simgpu                the CI tier on simulated GPUs; scripts/test_simgpu.sh adds the long tier
 #   scripts/test.sh asan-ubsan tsan       the C++ tests under sanitizers
 #   scripts/test.sh cuda                  compiles the GPU code with nvcc for 7.5 and 9.0, and runs what needs no GPU
 #   scripts/test.sh gcc13                 the tests of C++, and the everyday ones of Python; scripts/test_gcc13.sh prepares it
-#   scripts/test.sh --build [PRESET...]   only builds and installs what the tests need
+#   scripts/test.sh --build [PRESET...]   only builds and installs what the CI tier needs, or with --long what all tiers need
 #
-# The options that choose a tier apply to the presets release (the default), dev and debug. tests/README.md explains the tiers.
+# The options that choose a tier apply to the presets dev (the default), release and debug. tests/README.md explains the tiers.
 #
 # The everyday tests need a compiler, the libraries and PyTorch. scripts/setup.sh installs the first two if they are
 # missing. Python's packages go into build/torch, unless TERSUM_TORCH_PYTHON names a Python that has them.
@@ -26,12 +27,13 @@ while [ $# -gt 0 ]; do
   argument=$1 && shift
   case $argument in
     --changed) since=HEAD && [[ ${1:--} != -* ]] && since=$1 && shift ;;
-    --build) only_build=1 run=test ;;
+    --build) only_build=1 ;;
     --ci) chosen=(-LE 'everyday|long') run=ci ;;
     --long) chosen=(-L long) run=long ;;
+    --all) chosen=() run=all ;;
     release | dev | debug | asan-ubsan | tsan | simgpu | cuda | gcc13) presets+=("$argument") ;;
     -h | --help) sed -n '2,/^set/{/^#/s/^# \?//p}' "scripts/${0##*/}" && exit ;;
-    -*) echo "test.sh: unknown option $argument; there are --ci, --long, --changed, --build" >&2 && exit 2 ;;
+    -*) echo "test.sh: unknown option $argument; there are --ci, --long, --all, --changed, --build" >&2 && exit 2 ;;
     *) echo "test.sh: unknown preset $argument; there are release, dev, debug, asan-ubsan, tsan, simgpu, cuda, gcc13" >&2 && exit 2 ;;
   esac
 done
@@ -40,7 +42,7 @@ done
 planned() { python3 -c 'import json, sys; print(*json.loads(sys.argv[1])[sys.argv[2]], sep="\n")' "$CHOSEN_TESTS" "$1"; }
 
 if [ -n "$since" ]; then
-  if [[ $run != everyday || ${#presets[@]} -gt 0 ]]; then
+  if [[ -n $only_build || $run != everyday || ${#presets[@]} -gt 0 ]]; then
     echo "test.sh: --changed chooses the tests and presets itself, so give it no other argument than a commit" >&2 && exit 2
   fi
   run=changed
@@ -49,7 +51,8 @@ if [ -n "$since" ]; then
   [ -n "$(planned presets)" ] || { echo "0 passed, 0 failed" && exit; }
   mapfile -t presets < <(planned presets)
 fi
-[ ${#presets[@]} -gt 0 ] || presets=(release)
+[ ${#presets[@]} -gt 0 ] || presets=(dev)
+[[ -z $only_build || $run != everyday ]] || run=ci
 packages=(tests) requirements=tests/frameworks/requirements.txt
 if [[ ! ${presets[*]} =~ release|dev|debug ]]; then
   requirements=tests/requirements.txt
@@ -72,7 +75,7 @@ if ! scripts/setup.sh "${packages[@]}"; then
 fi
 . scripts/common/prepare.sh
 { # during the first build
-  install_python "$requirements" torch pytest && { [[ ! ${presets[*]} =~ simgpu ]] || install_keras; }
+  install_python "$requirements" torch pytest && { [[ ! ${presets[*]}:$run =~ simgpu.*:(long|all) ]] || install_keras; }
 } &
 installer=$!
 [ "${presets[0]}" != simgpu ] || wait "$installer"  # that build needs PyTorch's headers
@@ -85,13 +88,18 @@ name_of() {
   esac
 }
 
-# build_tests <preset>: the everyday tests need only a part of it.
+# build_tests <preset>: builds only what the chosen tier needs.
 build_tests() {
-  if [ "$(name_of "$1")" = everyday ]; then build "$1" everyday_tests; else build "$1"; fi
+  case $(name_of "$1"):$1:$run in
+    everyday:*) build "$1" everyday_tests ;;
+    ci:* | changed:*) build "$1" ci_tests ;;
+    *:simgpu:everyday | *:simgpu:ci | *:simgpu:changed) build simgpu simgpu_ci_tests ;;
+    *) build "$1" ;;
+  esac
 }
 
 if [ -n "$only_build" ]; then
-  for preset in "${presets[@]}"; do build "$preset" || failed=1; done
+  for preset in "${presets[@]}"; do build_tests "$preset" || failed=1; done
   wait "$installer" && [ "$failed" -eq 0 ]
   exit
 fi
@@ -122,7 +130,7 @@ for i in "${!presets[@]}"; do
   # Tests often wait; not so under sanitizers. A job in Python counts as two.
   select=("${chosen[@]}") wrapper=() at_once=$((jobs + 2))
   case $preset in
-    release) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/release)") ;;
+    dev) [ -z "$since" ] || select=(-I "$(python3 -B scripts/common/changed.py ctest build/dev)") ;;
     asan-ubsan | tsan) select=(-LE no_sanitizers -E '^(architecture|install|scripts)\.') at_once=$jobs ;;
     simgpu) select=(-L gpu -LE long) at_once=$((jobs + 1)) wrapper=(env -u CHOSEN_TESTS) ;;
     gcc13) select=(-LE long -R '^[A-Z]|_test\.|^python\.(everyday|package)$|^torch\.like_gloo$') ;;  # GoogleTest's names come first

@@ -18,7 +18,7 @@ for count in "${counts[@]}"; do
   echo "test_simgpu.sh: '$count' is no number of GPUs; use 1 to 8" >&2
   exit 2
 done
-scripts/test.sh --build simgpu || { echo "0 passed, 1 failed" && exit 1; }
+scripts/test.sh --build --long simgpu || { echo "0 passed, 1 failed" && exit 1; }
 
 passed=0 failed=0 skipped=0
 for count in "${counts[@]}"; do

@@ -5,13 +5,13 @@
 #   scripts/test_tensorflow.sh [ARGUMENT...]    also with tf-keras, JAX and PyTorch; the arguments are for pytest
 #   scripts/test_tensorflow.sh --releases       older releases of TensorFlow and Keras, which need python3.11
 #
-# It needs the release build, and without an option also build/torch: `scripts/test.sh --build release` makes both.
+# It needs the dev build, and without an option also build/torch: `scripts/test.sh --build` makes both.
 # TensorFlow goes into build/tensorflow, and Keras without it into build/keras, so that no other test imports them.
 set -uo pipefail
 [[ ${1:-} != @(-h|--help) ]] || { sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" && exit; }
 cd "$(dirname "$0")/.." || exit 1
 . scripts/common/prepare.sh
-folder=tests/horovod/keras_jobs log=build/release/tensorflow.log
+folder=tests/horovod/keras_jobs log=build/dev/tensorflow.log
 
 fail() {
   echo "test_tensorflow.sh: $1" >&2
@@ -25,7 +25,7 @@ install() {
   "$1/bin/pip" install -q --disable-pip-version-check --no-compile "${@:2}" || fail "pip cannot install ${*:2}"
 }
 
-[ -x build/release/src/tools/tersum-run ] || fail "there is no build: run scripts/test.sh --build release"
+[ -x build/dev/src/tools/tersum-run ] || fail "there is no build: run scripts/test.sh --build"
 install build/tensorflow -r $folder/requirements.txt
 if [ "${1:-}" = --ci ]; then
   set -- -m ci
@@ -41,7 +41,7 @@ else
   install_keras || fail "cannot install Keras into build/keras"
 fi
 
-export PYTHONPATH=$PWD/build/release/python PYTHONDONTWRITEBYTECODE='' KERAS_PYTHON=$PWD/build/keras/bin/python
+export PYTHONPATH=$PWD/build/dev/python PYTHONDONTWRITEBYTECODE='' KERAS_PYTHON=$PWD/build/keras/bin/python
 scripts/common/progress.sh $log build/tensorflow/bin/python -m pytest --noconftest -q -rpfEs $folder "$@"
 status=$?
 count() { grep -cE "^($1) [^ ]*test_keras_jobs" $log; }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs scripts/test.sh as on a machine that has no CUDA toolkit. The arguments are for that script.
 #
-# A private mount namespace hides the toolkit, and puts build/no-cuda in the place of build/release, so that no path of
+# A private mount namespace hides the toolkit, and puts build/no-cuda in the place of build/dev, so that no path of
 # the toolkit comes from CMake's cache. That needs root, or unprivileged user namespaces.
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -25,6 +25,6 @@ done
 if command -v nvcc || "${CXX:-c++}" -E -xc++ -include cuda_runtime_api.h /dev/null > /dev/null 2>&1; then
   fail "CUDA is installed among the system's files, where this script cannot hide it"
 fi
-mkdir -p build/release build/no-cuda
-mount --bind build/no-cuda build/release || fail "cannot mount build/no-cuda"
+mkdir -p build/dev build/no-cuda
+mount --bind build/no-cuda build/dev || fail "cannot mount build/no-cuda"
 exec scripts/test.sh "${@:2}"

@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.." || exit 1
 versions=("$@")
 [ $# -gt 0 ] || versions=(2.11 2.12 2.13 2.14 2.15)
 library=$PWD/build/release/src
-[ -e "$library/libtersum.so" ] || scripts/test.sh --build || exit 1
+[ -e "$library/libtersum.so" ] || scripts/test.sh --build release || exit 1
 passed=0 failed=0
 for version in "${versions[@]}"; do
   folder=$PWD/build/torch-$version

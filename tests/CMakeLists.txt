@@ -45,6 +45,26 @@ target_compile_options(tersum_test_numbers PRIVATE -O2 -fno-sanitize=all)
 # All that the tests with the label `everyday` need. `scripts/test.sh` builds and runs only these.
 add_custom_target(everyday_tests)
 
+# All that the everyday and CI tiers need: every target of the tree, except those that only_for_long_tier() names.
+add_custom_target(ci_tests)
+
+function(only_for_long_tier)
+  set_property(GLOBAL APPEND PROPERTY long_tier_targets ${ARGN})
+endfunction()
+
+function(add_to_ci_tests directory)
+  get_property(targets DIRECTORY ${directory} PROPERTY BUILDSYSTEM_TARGETS)
+  get_property(long_tier_targets GLOBAL PROPERTY long_tier_targets)
+  list(REMOVE_ITEM targets ci_tests ${long_tier_targets})
+  if(targets)
+    add_dependencies(ci_tests ${targets})
+  endif()
+  get_property(subdirectories DIRECTORY ${directory} PROPERTY SUBDIRECTORIES)
+  foreach(subdirectory IN LISTS subdirectories)
+    add_to_ci_tests(${subdirectory})
+  endforeach()
+endfunction()
+
 # tersum_test(<name> SOURCES ... LIBS ... [LABELS cpu|gpu|multiprocess|no_sanitizers|long ...] [PROCESSES n] [TIMEOUT seconds]):
 # one GoogleTest binary, every test of it a CTest test (discovered when tests run, so that building stays cheap).
 # MANY: so many small tests in one thread that starting a process for each would take longer than they do. They run in a few
@@ -71,6 +91,10 @@ function(tersum_test name)
     return()  # it would not be run
   endif()
   add_executable(${name} ${TEST_SOURCES})
+  if(long IN_LIST TEST_LABELS)
+    only_for_long_tier(${name})
+    set(TEST_TOGETHER TRUE)  # CTest cannot list the cases of a program that CI has not built.
+  endif()
   target_link_libraries(${name} PRIVATE ${TEST_LIBS} tersum_options tersum_test_main)
   target_precompile_headers(${name} REUSE_FROM tersum_test_headers)
   if(TEST_MANY)  # they compute what they expect, element by element
@@ -140,3 +164,4 @@ endforeach()
 if(NOT TERSUM_SANITIZE AND NOT TERSUM_SIMGPU)
   add_cpu_pytest_suites()
 endif()
+add_to_ci_tests(${PROJECT_SOURCE_DIR})

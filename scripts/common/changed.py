@@ -109,7 +109,7 @@ def plan(files: list[str]) -> dict[str, list[str]]:
     whole |= {folder for file in files for folder in users_of(file)}
     quick = {folder for part in changed for folder in part.quick} - whole - ON_GPUS
     names = list(dict.fromkeys(part.name for part in changed))
-    presets = ["release"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
+    presets = ["dev"] * bool(whole - ON_GPUS or quick) + ["simgpu"] * bool(whole & ON_GPUS)
     return {"parts": names, "whole": sorted(whole), "quick": sorted(quick), "presets": presets}
 
 

@@ -8,7 +8,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/common/prepare.sh
 echo "== Building"
-build release tersum-run train_mnist
+build dev tersum-run train_mnist
 export TERSUM_EMULATE=70mbit,50us
 folder=build/demo
 
@@ -30,7 +30,7 @@ results=()
 for compressor in "$@"; do
   echo "== Training a small network on MNIST with $compressor: 4 hosts with links of ${TERSUM_EMULATE%,*}"
   results+=("$folder/result-${#results[@]}.json")
-  build/release/src/tools/tersum-run -n 4 -- build/release/examples/train_mnist --compressor "$compressor" --train 3000 --epochs 2 --tests 4 \
+  build/dev/src/tools/tersum-run -n 4 -- build/dev/examples/train_mnist --compressor "$compressor" --train 3000 --epochs 2 --tests 4 \
     --json "${results[-1]}"
 done
 echo

@@ -103,7 +103,7 @@ def parse_arguments() -> argparse.Namespace:
         "--build",
         action="append",
         type=Path,
-        help="a folder with compile_commands.json; may be repeated (default: build/release)",
+        help="a folder with compile_commands.json; may be repeated (default: build/dev)",
     )
     parser.add_argument("--jobs", "-j", type=int, default=os.cpu_count(), help="checks at a time")
     arguments = parser.parse_args()
@@ -119,7 +119,7 @@ def main() -> int:
     exempt = {line for line in lines if line and not line.startswith("#")}
     given = {file.resolve().relative_to(ROOT).as_posix() for file in arguments.files}
     files = sorted((given or set(files_of_tree())) - exempt)
-    todo = list(checks(files, arguments.python, arguments.build or [ROOT / "build/release"]))
+    todo = list(checks(files, arguments.python, arguments.build or [ROOT / "build/dev"]))
     gone = sorted(file for file in exempt if not (ROOT / file).exists())
     if gone and not given:  # a new file at such a path would escape the checks
         todo.append(Check(EXEMPT, problem=f"correct or remove these paths: {' '.join(gone)}"))

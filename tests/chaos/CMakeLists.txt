@@ -11,7 +11,7 @@ add_test(NAME chaos.short
 set_tests_properties(chaos.short PROPERTIES LABELS "multiprocess;no_sanitizers" TIMEOUT 300 PROCESSORS 2)
 add_test(NAME chaos.strangers
   COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/strangers.py $<TARGET_FILE_DIR:chaos_steady> --connections 1000)
-set_tests_properties(chaos.strangers PROPERTIES LABELS "multiprocess" TIMEOUT 300 PROCESSORS 2)
+set_tests_properties(chaos.strangers PROPERTIES LABELS "multiprocess;long" TIMEOUT 300 PROCESSORS 2)
 if(NOT TERSUM_SANITIZE)  # its ranks are in Python
   add_test(NAME chaos.elastic COMMAND Python3::Interpreter -B ${CMAKE_CURRENT_SOURCE_DIR}/elastic.py ${PROJECT_BINARY_DIR}
     --events 30 --seed 3 --heartbeat-ms 2500)

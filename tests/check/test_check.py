@@ -13,7 +13,7 @@ from rank_processes import run_ranks
 from tersum.check import _machine, _parts, _verdict, main
 from tersum.torch._trial.tersum import TersumSide
 
-pytestmark = pytest.mark.ci(on="gpus")
+pytestmark = pytest.mark.long(on="gpus")
 
 SPEC = "preset:lean"
 SECRET = "the-secret-of-this-test"

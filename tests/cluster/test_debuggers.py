@@ -8,6 +8,8 @@ import pytest
 from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, start_job
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 PRELOAD = Path(os.environ["BUILD_UNDER_TEST"], "tests/cluster/libcluster_prctl_calls.so")
 RANK = (*PYTHON, PROGRAMS / "rank.py", "sums")
 # A script around each rank, which prints the process that has started it.
@@ -33,7 +35,6 @@ def node(cluster):
     return host
 
 
-@pytest.mark.long(but=["tersum-run", "mpich"])
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_a_rank_admits_only_the_descendants_of_its_launcher(node, launcher):
     output = all_is_well([node.start(*LAUNCHERS[launcher], *IN_A_SCRIPT, *RANK)], ranks=2)

@@ -8,6 +8,8 @@ import pytest
 from namespaces import PROGRAMS, PYTHON, all_is_well, start_job, wait_until
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 FILE = ".tersum-secret"
 LOOPBACK = "127.0.0.1:29500"
 # It can still read the build, wherever that lies.
@@ -24,6 +26,7 @@ def start_rank(host, rank, *actions, wrapper=(), **variables):
     return host.start(*wrapper, *PYTHON, PROGRAMS / "rank.py", *actions, **own)
 
 
+@pytest.mark.ci
 def test_the_first_job_makes_the_file_which_also_serves_tls_and_tersum_status(cluster):
     *nodes, desk = cluster.lan(3)
     job = start_job(nodes * 2, "rank.py", "sums", "until_go", TERSUM_ENCRYPT="tls")

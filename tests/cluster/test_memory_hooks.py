@@ -39,7 +39,7 @@ list(concurrent.futures.ThreadPoolExecutor(2).map(rank, range(2)))
 """
 START = "import tersum_auto; tersum_auto.start(); assert 'tersum' not in sys.modules"
 
-pytestmark = pytest.mark.usefixtures("cluster")  # It skips without root.
+pytestmark = [pytest.mark.usefixtures("cluster"), pytest.mark.long]
 
 
 def munmap_after(code, port, variables):

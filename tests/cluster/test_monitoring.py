@@ -11,6 +11,8 @@ from programs.rank import NAMES
 from prometheus_client.parser import text_string_to_metric_families
 from tersum._paths import library, program
 
+pytestmark = pytest.mark.long
+
 SECRET = {"TERSUM_SECRET": "known to the job and its operator"}
 
 
@@ -18,7 +20,6 @@ def status(host, *arguments, passes=True, **variables):
     return host.start(program("tersum-status"), *arguments, **variables).end(passes)
 
 
-@pytest.mark.long(but=["5-sleep"])
 @pytest.mark.parametrize(("stuck", "how"), [(5, "sleep"), (5, "stop"), (0, "stop")])
 def test_status_names_the_one_of_eight_ranks_that_is_stuck(cluster, stuck, how):
     *nodes, desk = cluster.lan(3)
@@ -62,7 +63,7 @@ def await_verdict(host, slow_now, rank=None):
     return reports[-1]
 
 
-@pytest.mark.long(but=["exchange"])
+@pytest.mark.ci(only=["exchange"])
 @pytest.mark.parametrize("calls", ["exchange", "all_reduce", "named"])
 def test_status_follows_the_late_rank(cluster, calls):
     (node,) = cluster.lan(1)
@@ -157,6 +158,7 @@ def read_metrics(file):
     return {(s.name, s.labels.get("gradient")): s.value for f in families for s in f.samples}
 
 
+@pytest.mark.ci
 def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
     own = {"TERSUM_METRICS": "metrics", "TERSUM_JOB": 'a/"job"'}
     all_is_well(start_job(cluster.lan(2), "rank.py", "steps:5", **own))
@@ -173,7 +175,6 @@ def test_metrics_have_the_error_and_the_residual_of_each_gradient(cluster):
         assert metrics["tersum_residual_norm", name] == pytest.approx(error * 20_000**0.5, rel=0.3)
 
 
-@pytest.mark.long
 def test_metrics_count_a_call_that_times_out(cluster):
     own = {"TERSUM_METRICS": "metrics", "TERSUM_TIMEOUT_MS": 3000}
     job = start_job(cluster.lan(2), "rank.py", "steps:2:1", **own)
@@ -187,7 +188,6 @@ def test_metrics_in_a_place_that_cannot_be_written_are_refused(cluster):
     assert "TERSUM_METRICS: no file can be written in /proc/metrics" in rank.end(passes=False)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("way", [("--backend=gloo",), ("--diloco=0",)], ids=["compress", "sync"])
 def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
     (node,) = cluster.lan(1)
@@ -203,6 +203,7 @@ def test_torchfrtrace_names_the_rank_that_did_not_come(cluster, way):
     assert "compress() and sync()" in analysis
 
 
+@pytest.mark.ci
 def test_nvtx_has_ranges_for_slices_and_their_stages(cluster):
     tools = list(library().resolve().parents[1].glob("tests/cluster/*nvtx_tool.so"))
     if not tools:

@@ -10,6 +10,8 @@ from compatibility.compatibility_support import BUILD, ROOT
 from namespaces import PROGRAMS
 from ssh_site import Site
 
+pytestmark = pytest.mark.long
+
 GUIDE = (ROOT / "docs/guide/linking.md").read_text(encoding="utf-8")
 BUILDING, RUNNING = re.search(
     r"```text\n(cmake --build.*?)\n(mpirun.*?)\n```", GUIDE, re.S
@@ -52,12 +54,12 @@ def mpirun(cluster, example):
     return run
 
 
+@pytest.mark.ci
 def test_the_program_of_the_guide_is_compressed(mpirun):
     output = mpirun(("sum.py", "sum.py 4"))
     assert 0.01 < float(re.search(r"with an error of (\d\.\d+)", output)[1]) < 0.3
 
 
-@pytest.mark.long(but=["preset:lean-lossy0"])
 @pytest.mark.parametrize(("spec", "lossy"), [("preset:lean", LARGE_SUMS), ("none", [])])
 def test_only_large_sums_of_floats_are_lossy(mpirun, spec, lossy):
     output = mpirun(("sum.py", str(PROGRAMS / "mpi_sums.py")), ("preset:lean", spec))

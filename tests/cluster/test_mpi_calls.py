@@ -9,6 +9,8 @@ import pytest
 from compatibility.compatibility_support import BUILD, ROOT
 from namespaces import PROGRAMS
 
+pytestmark = pytest.mark.long
+
 OPTIONS = {"openmpi": ["--allow-run-as-root", "--oversubscribe"], "mpich": []}
 PACKAGES = {"openmpi": "ompi", "mpich": "mpich"}
 RANK = 'LD_PRELOAD=$0 TERSUM_HOST_ID=h$PMI_RANK$PMIX_RANK exec "$@"'
@@ -44,7 +46,6 @@ def job(tmp_path_factory):
     return run
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mpi", OPTIONS)
 def test_a_program_keeps_its_level_of_threads(job, mpi):
     words, causes = job(mpi, "single blocking: pending: pending:")
@@ -52,7 +53,6 @@ def test_a_program_keeps_its_level_of_threads(job, mpi):
     assert causes == ["MPI_Iallreduce without MPI_THREAD_MULTIPLE"]
 
 
-@pytest.mark.long(but=["mpich"])
 @pytest.mark.parametrize("mpi", OPTIONS)
 def test_gpu_memory_is_left_to_mpi_with_one_line(job, mpi):
     on_gpus = "blocking:gpu_input blocking:gpu_output_of_rank_1 pending:gpu_input"

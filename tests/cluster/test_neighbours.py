@@ -4,6 +4,8 @@ import namespaces
 import pytest
 from namespaces import all_is_well, start_job
 
+pytestmark = pytest.mark.long
+
 APART = "use sockets, because they cannot open each other's shared memory"
 TRIED = "UCX cannot use this host's RDMA ports"
 AVOIDS = """

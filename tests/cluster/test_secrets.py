@@ -7,6 +7,8 @@ from namespaces import PYTHON, all_is_well, start_job, wait_until
 from programs.rank import MARK
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 HUB = "198.51.100.1"
 SECRET = {"TERSUM_SECRET": "known to the job alone", "TERSUM_ENCRYPT": "tls"}
 
@@ -20,7 +22,6 @@ def watched_sites(cluster, count):
     return [hub, *sites], packets
 
 
-@pytest.mark.long
 def test_who_has_the_store_but_not_the_secret_is_refused_by_name(cluster):
     nodes = cluster.lan(2)
     by_rank = {1: {"TERSUM_SECRET": "a guess"}}
@@ -29,7 +30,6 @@ def test_who_has_the_store_but_not_the_secret_is_refused_by_name(cluster):
     assert "rank 1 was refused: wrong secret" in job[0].end(passes=False)
 
 
-@pytest.mark.long
 def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     nodes = cluster.lan(2)
     code = (
@@ -46,7 +46,6 @@ def test_a_ticket_alone_opens_no_job_that_has_a_secret(cluster):
     assert "joined" in root.end()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrong", "setting", "words"),
     [
@@ -60,6 +59,7 @@ def test_under_pytorch_all_hear_of_one_ranks_wrong_setting(cluster, wrong, setti
         assert words in output[2], output
 
 
+@pytest.mark.ci(only=["none"])
 @pytest.mark.parametrize("encrypt", ["none", "tls"])
 def test_tls_hides_the_data_of_ranks_also_from_the_relay(cluster, encrypt):
     hosts, packets = watched_sites(cluster, 2)

@@ -7,6 +7,8 @@ import namespaces
 import pytest
 from namespaces import all_is_well, start_job
 
+pytestmark = pytest.mark.long
+
 TORCHRUN = {"LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 8}
 SRUN = {"SLURM_STEP_NUM_TASKS": 16, "SLURM_STEP_TASKS_PER_NODE": "8(x2)"}
 
@@ -17,7 +19,6 @@ def _with_a_parent(monkeypatch):
     monkeypatch.setattr(namespaces, "PYTHON", ("sh", "-c", '"$@"; exit', "sh", *namespaces.PYTHON))
 
 
-@pytest.mark.long(but=["launcher0-64-64-8-12"])
 @pytest.mark.parametrize(
     ("launcher", "own", "launchers", "threads", "flows"),
     [

@@ -7,6 +7,8 @@ import pytest
 from namespaces import ENVIRONMENT, PATIENCE, PROGRAMS, PYTHON, all_is_well, start_job
 from places import ROOT
 
+pytestmark = pytest.mark.long
+
 HUB = "198.51.100.1"
 
 
@@ -18,7 +20,6 @@ def three_sites(cluster, round_trip, memory=300):
     return internet, [hub, *sites]
 
 
-@pytest.mark.long
 def test_three_sites_train_with_diloco_over_gaps_that_gateways_forget(cluster):
     _, hosts = three_sites(cluster, 0.08, memory=7)
     secret = {"TERSUM_SECRET": "of three sites", "TERSUM_ENCRYPT": "tls"}
@@ -26,7 +27,6 @@ def test_three_sites_train_with_diloco_over_gaps_that_gateways_forget(cluster):
     assert "rank 1 and rank 2 cannot reach each other, so this rank relays" in all_is_well(job)
 
 
-@pytest.mark.long
 def test_without_keepalive_these_gateways_end_the_job(cluster):
     _, hosts = three_sites(cluster, 0.002, memory=3)
     job = ("rank.py", "pairs", "idle:5", "pairs")
@@ -35,7 +35,7 @@ def test_without_keepalive_these_gateways_end_the_job(cluster):
         rank.end(passes=False)
 
 
-@pytest.mark.long(but=["0"])
+@pytest.mark.ci(only=["0"])
 @pytest.mark.parametrize("connections", [0, 3])
 def test_several_ranks_at_each_site_all_reach_each_other(cluster, connections):
     _, hosts = three_sites(cluster, 0.01)
@@ -46,7 +46,6 @@ def test_several_ranks_at_each_site_all_reach_each_other(cluster, connections):
     assert "rank 1 travel over tcp, which that host opens" in job[0].output
 
 
-@pytest.mark.long
 def test_a_rank_that_dies_behind_the_relay_is_named(cluster):
     _, hosts = three_sites(cluster, 0.01)
     job = start_job(hosts, "rank.py", "pairs", "until_go", root=f"{HUB}:29500")
@@ -71,7 +70,6 @@ def test_gateways_that_forward_ports_need_no_relay(cluster):
     assert "travel over tcp/eth0 to 198.51.100.3" in job[0].output
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("milliseconds", "variables", "is_right"),
     [
@@ -95,7 +93,6 @@ def test_connections_follow_delay_and_rate(cluster, milliseconds, variables, is_
     assert one == other and is_right(int(one))
 
 
-@pytest.mark.long
 def test_near_hosts_take_several_flows_at_one_port_and_get_the_bits_of_one(cluster):
     nodes, digests = cluster.lan(2), set()
     for node in nodes:
@@ -111,7 +108,6 @@ def test_near_hosts_take_several_flows_at_one_port_and_get_the_bits_of_one(clust
     assert len(digests) == 1
 
 
-@pytest.mark.long
 def test_near_hosts_take_one_connection_and_share_the_rate_limit(cluster):
     limit = {"TERSUM_RATE_LIMIT": "80mbit", "TERSUM_LOG": "info"}
     job = start_job(cluster.lan(3), "rank.py", "timed:5", **limit)

@@ -12,6 +12,8 @@ import pytest
 from namespaces import PROGRAMS, PYTHON, wait_until
 from ssh_site import HOROVODRUN, TERSUM_RUN, TOOLS
 
+pytestmark = pytest.mark.long
+
 LAUNCHED = (*PYTHON, PROGRAMS / "launched.py")
 FOUR = ("-np", 4, "-H", "a:2,b:2")
 AWKWARD = ["two  words", 'it\'s "so"', "$HOME `id` $(id); * \\", "", "-np", "a\nb", "ü\udcff"]
@@ -34,6 +36,7 @@ def places(ranks):
     return [" ".join(rank["variables"][f"HOROVOD_{name}"] for name in names) for rank in ranks]
 
 
+@pytest.mark.ci
 def test_four_ranks_on_two_hosts_get_their_places_and_awkward_text(site):
     variables = {"TASK": "sum", "AWKWARD": "=".join(AWKWARD), "LARGE": "x" * 100_000}
     ranks = reports(site.launch(HOROVODRUN, *FOUR, *LAUNCHED, *AWKWARD, **variables).end())
@@ -158,7 +161,6 @@ def test_a_failure_in_the_last_save_of_an_elastic_job_gives_the_exit_status(site
     assert job.child.returncode == 7
 
 
-@pytest.mark.long
 def test_replacements_do_not_wait_for_an_elastic_job_whose_members_have_all_failed(site):
     rank = (*PYTHON, PROGRAMS.parents[1] / "multiprocess/elastic/ending_rank.py", "elastic", "all")
     job = site.launch(TERSUM_RUN, "--elastic", "-n2", "-Ha,b", *rank, TERSUM_JOIN_TIMEOUT_MS="1h")
@@ -195,7 +197,6 @@ def test_a_connection_that_falls_silent_ends_the_ranks_on_both_sides(site):
     site.wait_until_clean()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("victim", ["ssh", "agent"])
 def test_a_killed_ssh_or_agent_ends_all_hosts(site, victim):
     job = waiting_job(site, TERSUM_RUN, "--timeout-kill=100")
@@ -205,7 +206,6 @@ def test_a_killed_ssh_or_agent_ends_all_hosts(site, victim):
     site.wait_until_clean()
 
 
-@pytest.mark.long
 def test_a_host_that_lacks_the_program_the_directory_or_tersum_is_named(site):
     output = site.launch(TERSUM_RUN, "-n1", "-Hb", "./train").end(passes=False)
     assert "b: program not found: ./train" in output
@@ -218,7 +218,6 @@ def test_a_host_that_lacks_the_program_the_directory_or_tersum_is_named(site):
     site.wait_until_clean()
 
 
-@pytest.mark.long
 def test_an_alias_of_ssh_and_an_address_of_ipv6_name_hosts(site):
     for number, host in enumerate(site.hosts, 1):
         host.run(f"ip address add fd00::{number}/64 dev eth0 nodad")
@@ -228,7 +227,6 @@ def test_an_alias_of_ssh_and_an_address_of_ipv6_name_hosts(site):
     assert [rank["sum"] for rank in reports(job.end())] == [11, 11]
 
 
-@pytest.mark.long
 def test_horovod_run_returns_the_results_of_other_hosts(site):
     call = "horovod.run(socket.gethostname, num_proc=2, hosts='b:1,a:1', ssh_port=2222)"
     job = site.launch(*PYTHON, "-c", f"import horovod, socket; print({call})")
@@ -251,7 +249,6 @@ train(hvd.elastic.TorchState(sizes=[]))
 """
 
 
-@pytest.mark.long
 def test_an_elastic_job_outlives_its_first_host(site):
     options = ("-np", 2, "--min-np", 1, "-H", "a:1,b:1")
     output = site.launch(HOROVODRUN, *options, *PYTHON, "-c", ELASTIC).end()

@@ -7,6 +7,8 @@ from namespaces import PROGRAMS, PYTHON, TORCHRUN, all_is_well, wait_until
 from slurm_daemons import start_slurm
 from ssh_site import Site
 
+pytestmark = pytest.mark.long
+
 ROOT = {"TERSUM_ROOT": "10.9.0.1:29500"}
 JOBS = [(*PYTHON, PROGRAMS / "gated.py", name, value) for name, value in (("A", 1), ("B", 100))]
 OPEN_MPI = "mpirun.openmpi --allow-run-as-root -n 2 --host a,b -x TERSUM_ROOT -x PYTHONPATH".split()
@@ -39,7 +41,6 @@ def expect_both_to_run(cluster, host, processes, name):
         assert f"rank {rank} of job B has 200\n" in output()
 
 
-@pytest.mark.long(but=["openmpi"])
 @pytest.mark.parametrize(
     ("launcher", "name", "has_key"),
     [(OPEN_MPI, "Open MPI's job ", True), (MPICH, "the job of mpiexec at ", False)],
@@ -57,7 +58,6 @@ def test_two_jobs_of_mpirun(cluster, launcher, name, has_key):
     assert any(cluster.folder.rglob(".tersum-secret")) != has_key
 
 
-@pytest.mark.long(but=["jobs"])
 @pytest.mark.parametrize("kind", ["jobs", "steps", "scripts"])
 def test_two_jobs_of_slurm(cluster, kind):
     nodes = cluster.lan(2)
@@ -72,7 +72,6 @@ def test_two_jobs_of_slurm(cluster, kind):
     expect_both_to_run(cluster, nodes[0], jobs, "Slurm's step ")
 
 
-@pytest.mark.long
 def test_ranks_of_several_steps_or_parts_of_slurm_are_one_job(cluster):
     nodes = cluster.lan(2)
     variables = {**start_slurm(cluster.folder, nodes), **ROOT}
@@ -88,7 +87,6 @@ def test_ranks_of_several_steps_or_parts_of_slurm_are_one_job(cluster):
     all_is_well([nodes[0].start("salloc", "--nodes=2", *parts, **variables)], ranks=2)
 
 
-@pytest.mark.long
 def test_two_jobs_of_torchrun(cluster):
     nodes = cluster.lan(2)
     launch = (*TORCHRUN, "--nnodes=2", "--master_addr=10.9.0.1", "--no_python")

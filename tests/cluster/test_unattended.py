@@ -11,6 +11,8 @@ import pytest
 from namespaces import wait_until
 from ssh_site import TERSUM_RUN
 
+pytestmark = pytest.mark.long
+
 JOBS = {
     "one host": f"{TERSUM_RUN} -n2 sh rank.sh",
     "two hosts": f"{TERSUM_RUN} -n2 -H localhost,b sh rank.sh",
@@ -90,6 +92,7 @@ def log_in(site):
     return terminal, site.launch("sh", "-c", shell)
 
 
+@pytest.mark.ci(only=["nohup {} > log 2>&1 &"])
 @pytest.mark.parametrize("way", ["nohup {} > log 2>&1 &", "{} & disown"])
 def test_a_job_outlives_the_logout(site, way):
     for job in JOBS.values():
@@ -184,7 +187,6 @@ def test_a_job_goes_on_when_its_log_reaches_the_limit_of_a_file(site):
     assert output.count("alive") == 2 and "standard output: File too large" in output
 
 
-@pytest.mark.long(but=["pipe"])
 @pytest.mark.parametrize("kind", ["pipe", "terminal"])
 def test_ranks_go_on_and_end_while_their_output_is_unread(site, kind):
     for job in JOBS.values():
@@ -199,7 +201,6 @@ def test_ranks_go_on_and_end_while_their_output_is_unread(site, kind):
         process.end()
 
 
-@pytest.mark.long(but=["-1"])
 @pytest.mark.parametrize(("hosts", "stream"), [("", 1), ("-Hb", 2)])
 def test_at_the_limit_ranks_wait_but_heartbeats_and_the_other_stream_do_not(site, hosts, stream):
     flood = f"yes {LINE} | head -n 64000; mark kept; yes {LINE} | head -n 46000; mark printed"
@@ -216,7 +217,6 @@ def test_at_the_limit_ranks_wait_but_heartbeats_and_the_other_stream_do_not(site
     job.end()
 
 
-@pytest.mark.long
 def test_a_stalled_reader_keeps_neither_ranks_from_saving_nor_the_job_from_ending(site):
     flood = f"(yes {LINE} | head -n 33000; mark printed; await go; mark floods; yes {LINE}) &"
     ranks_do(site, f"trap 'seq 100000; mark saved; exit 0' TERM; {flood} await end")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-BUILD = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/release")).resolve()
+BUILD = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/dev")).resolve()
 SYNC_METHODS = {
     "bsp": "bsp|powersgd:rank=1+ef",
     "local": "local:steps=3",

@@ -4,6 +4,6 @@ if(TARGET mnist)
   tersum_test(mnist_test
     SOURCES dataset_test.cpp layers_test.cpp network_test.cpp optimizer_test.cpp reference_network.cpp
     LIBS mnist ZLIB::ZLIB
-    TIMEOUT 300)
+    LABELS cpu long)
   target_compile_definitions(mnist_test PRIVATE MNIST_DATA="${PROJECT_SOURCE_DIR}/examples/data")
 endif()

@@ -1,8 +1,11 @@
 """Accelerate's LocalSGD on the backend "tersum"."""
 
+import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.local_sgd import LocalSGD
+
+pytestmark = pytest.mark.long
 
 
 def weights_of(rank):

@@ -2,10 +2,13 @@
 
 import importlib
 
+import pytest
 import torch
 import transformers
 from programs.options import take_cpus_for_gpus
 from unchanged import run
+
+pytestmark = pytest.mark.long
 
 
 def evaluates_and_saves(rank, folder):

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from places import ROOT
 
+pytestmark = pytest.mark.long
+
 BUILD = Path(os.environ["BUILD_UNDER_TEST"])
 REPORT = "import json, os, sys; print(json.dumps([sys.argv[1:], dict(os.environ)]))"
 
@@ -22,6 +24,7 @@ def start(*command, folder=None, path=(BUILD / "python",)):
     )
 
 
+@pytest.mark.ci
 def test_flags_become_variables_and_the_programs_arguments_stay(tmp_path):
     (tmp_path / "job.yaml").write_text(
         "controller: gloo\nparams: {fusion_threshold_mb: 2, cycle_time_ms: 5}\n"
@@ -66,6 +69,7 @@ def test_the_report_of_the_build_has_horovods_layout():
     assert "    [X] PyTorch\n    [ ] MXNet\n\nAvailable Controllers:\n    [ ] MPI\n" in report
 
 
+@pytest.mark.ci
 def test_a_plain_program_imports_horovod_and_runs_a_function():
     program = """
 import os, horovod, horovod.runner.launch, tersum.horovod.runner.launch
@@ -95,7 +99,6 @@ def test_the_distribution_refuses_to_run_beside_a_real_horovod(tmp_path, file):
     assert start(*by_choice, path=path).returncode == 0
 
 
-@pytest.mark.long
 def test_the_example_for_pytorch_learns_with_few_bytes():
     example = ROOT / "examples/horovod/torch_regression.py"
     done = start("horovodrun", "-np", "2", "TERSUM_COMPRESSOR=preset:lean", "python3", example)
@@ -127,7 +130,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long(only=["loader"])
 @pytest.mark.parametrize(
     ("program", "output"), [(WORKERS, "0\n0\n0\n"), (LOADER, "28.0\n")], ids=["plain", "loader"]
 )

@@ -8,6 +8,8 @@ import pytest
 from compatibility.compatibility_support import run
 from perf_programs import NCCL_TESTS, refusal, rows_of
 
+pytestmark = pytest.mark.long
+
 TITLES = "size count type redop root time algbw busbw #wrong time algbw busbw #wrong".split()
 SMALL = ["-b", "64", "-e", "64", "-n", "2", "-g", "2", "--device", "host"]
 
@@ -24,6 +26,7 @@ def table(arguments, test="all_reduce_perf", **variables):
     return checked_rows(run(NCCL_TESTS, test, *SMALL, *arguments.split(), **variables).stdout)
 
 
+@pytest.mark.ci
 def test_without_a_launcher_g_starts_ranks_and_n_counts_iterations(tmp_path):
     file = tmp_path / "result.json"
     words = "./build/all_reduce_perf -b 8 -e 128K -f 2 -g 3 -n 5 --device host -J".split()

@@ -7,8 +7,9 @@ import pytest
 from compatibility.compatibility_support import run
 from perf_programs import PERF, measure, refusal, rows_of
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 def test_links_names_the_host_of_a_limited_link(tmp_path):
     file = tmp_path / "links.json"
     script = 'TERSUM_HOST_ID=node$((TERSUM_RANK % 4)) exec "$@"'

@@ -11,6 +11,8 @@ import pytest
 import short_tasks
 from compatibility.compatibility_support import BUILD, ROOT, run
 
+pytestmark = pytest.mark.long
+
 HEADER = "optimizer,kind,spec,ranks,seeds,steps,loss,dense_loss,steps_to_dense_loss\n"
 TOPK, SMALL = "topk:ratio=0.01+ef", "preset:small"
 DENSE = "".join(f"{name},compressor,none,4,3,1000,2,2,500\n" for name in ("sgd", "adamw", "muon"))
@@ -61,6 +63,7 @@ def entry(plan, spec):
     return found
 
 
+@pytest.mark.ci
 def test_the_advice_follows_the_optimizer(plan):
     assert plan(USUAL, "--optimizer", "sgd")["advice"]["compressor"] == TOPK
     adamw = plan(USUAL, "--optimizer", "adamw")
@@ -73,7 +76,6 @@ def test_the_advice_follows_the_optimizer(plan):
     assert entry(adamw, TOPK)["evidence"][0]["loses_percent"] == 30
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("alias", "name"),
     [("Adam", "adamw"), ("torch.optim.AdamW", "adamw"), ("SGD", "sgd"), ("MuonAdamW", "muon")],
@@ -82,13 +84,11 @@ def test_optimizers_have_their_usual_names(plan, alias, name):
     assert plan(USUAL, "--optimizer", alias)["optimizer"] == name
 
 
-@pytest.mark.long
 def test_an_optimizer_of_ones_own_is_known_by_its_evidence(plan):
     rows = "Lion,compressor,none,4,1,1000,2,2,500\nLion,compressor,sign+ef,4,1,1000,2,2,500\n"
     assert plan(rows, "--optimizer", "lion")["advice"]["compressor"] == "sign+ef"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("optimizer", ["muon", "other"])
 def test_without_evidence_it_says_so_and_stays_dense(plan, optimizer):
     found = plan(USUAL, "--optimizer", optimizer)
@@ -98,7 +98,6 @@ def test_without_evidence_it_says_so_and_stays_dense(plan, optimizer):
     assert entry(found, "preset:hundredth")["kind"] == "sync"
 
 
-@pytest.mark.long
 def test_without_an_optimizer_a_method_must_train_with_all(plan):
     found = plan(USUAL + "adamw,sync,diloco,4,3,1000,2,2,500\n")
     assert (found["advice"]["compressor"], found["advice"]["sync"]) == (SMALL, None)
@@ -107,7 +106,6 @@ def test_without_an_optimizer_a_method_must_train_with_all(plan):
     assert found["advice"]["compressor"] == "none"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("results", "verdict"),
     [
@@ -125,21 +123,18 @@ def test_the_worst_result_decides(plan, results, verdict):
     assert found["advice"]["compressor"] == ("fp16" if verdict == "trains" else "none")
 
 
-@pytest.mark.long
 def test_a_result_without_a_dense_one_recommends_nothing(plan):
     found = plan("sgd,compressor,fp16,4,1,1000,2,2,500\n", "--optimizer", "sgd", header=HEADER)
     assert found["advice"]["compressor"] == "none"
     assert entry(found, "fp16")["verdict"] == "no evidence"
 
 
-@pytest.mark.long
 def test_accuracy_counts_the_other_way_round(plan):
     header = HEADER.replace(",loss,dense_loss,", ",accuracy,dense_accuracy,") + DENSE
     rows = "sgd,compressor,fp16,4,1,1000,99,90,500\nsgd,compressor,topk+ef,4,1,1000,80,90,500\n"
     assert plan(rows, "--optimizer", "sgd", header=header)["advice"]["compressor"] == "fp16"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("steps", "advised"), [(100, SMALL), (700, SMALL), (1000, "fp8")])
 def test_a_quicker_step_does_not_make_up_for_many_more_steps(plan, steps, advised):
     rows = f"sgd,compressor,fp8,4,1,1000,2,2,500\nsgd,compressor,{SMALL},4,1,1000,2,2,{steps}\n"
@@ -152,7 +147,6 @@ def test_a_quicker_step_does_not_make_up_for_many_more_steps(plan, steps, advise
     assert small["relative_time"] == pytest.approx(small["relative_steps"] * relative_step)
 
 
-@pytest.mark.long
 def test_a_named_method_is_advised_with_a_caution_unless_it_is_known_to_lose(plan):
     assert plan(USUAL, "-c", TOPK, "--optimizer", "adamw")["advice"]["compressor"] == "none"
     for options, why in ([], "30.0 % worse"), (["--optimizer", "muon"], "no evidence with Muon"):
@@ -164,13 +158,11 @@ def test_a_named_method_is_advised_with_a_caution_unless_it_is_known_to_lose(pla
     assert advice["sync"] == spec and "Caution" in advice["text"]
 
 
-@pytest.mark.long
 def test_lack_of_evidence_is_no_advantage(plan):
     found = plan(USUAL, "-c", f"{SMALL};qint:bits=4,block=64", "--optimizer", "adamw")
     assert found["advice"]["compressor"] == SMALL
 
 
-@pytest.mark.long
 def test_a_sync_preset_is_advised_where_it_pays(plan, output, tmp_path):
     rows = USUAL + "adamw,sync,preset:hundredth,4,3,1000,2.02,2,700\n"
     rows += "adamw,sync,preset:thousandth,4,3,1000,2.1,2,\n"
@@ -197,13 +189,11 @@ def test_a_sync_preset_is_advised_where_it_pays(plan, output, tmp_path):
     )
 
 
-@pytest.mark.long
 def test_a_sync_method_that_trains_is_weighed_without_being_named(plan):
     rows = 'muon,sync,"diloco:steps=50,rate=1",4,1,1000,2,2,600\nmuon,sync,sgp,4,1,1000,2,2,500\n'
     assert plan(rows, "--optimizer", "muon")["advice"]["sync"] == "diloco:steps=50,rate=1"
 
 
-@pytest.mark.long
 def test_a_plan_that_encodes_on_the_host_gains_nothing_from_gpus(plan):
     specs = [f"diloco:steps=1,offload={where}|qint" for where in ("none", "all")]
     found = plan("", "--gpu", "--sync", specs[0], "--sync", specs[1], gbit=400)
@@ -211,7 +201,6 @@ def test_a_plan_that_encodes_on_the_host_gains_nothing_from_gpus(plan):
     assert on_gpu < 5 and on_host > 200
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("rows", "options", "message"),
     [
@@ -277,12 +266,10 @@ def test_a_mark_before_three_digits_means_what_its_column_allows(plan, rows):
     assert entry(found, "fp16")["evidence"][0]["loses_percent"] == pytest.approx(1, abs=0.01)
 
 
-@pytest.mark.long
 def test_a_missing_column_is_named(output):
     assert "has no column kind" in output("", header="optimizer,spec\n", check=False).stdout
 
 
-@pytest.mark.long
 def test_the_evidence_of_the_short_tasks_is_that_of_the_manual():
     assert short_tasks.EVIDENCE.read_text() == short_tasks.evidence(), short_tasks.__doc__
 
@@ -329,7 +316,6 @@ def committed_rows_of(spec, optimizer):
     ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("optimizer", [None, "sgd", "adamw", "muon"])
 def test_it_never_advises_what_the_committed_tables_show_to_lose(tmp_path, optimizer):
     networks = [

@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
 from compatibility.compatibility_support import BUILD, run
+
+pytestmark = pytest.mark.long
 
 TABLE = "name,numel,gap_us\nhead,4096000,0\nbody,16777216,900\nembed,2048000,1500\n"
 

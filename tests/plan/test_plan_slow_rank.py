@@ -7,6 +7,8 @@ from xml.etree import ElementTree
 import pytest
 from compatibility.compatibility_support import BUILD, run
 
+pytestmark = pytest.mark.long
+
 LINK_MS = 100  # The gradient's 100 MB take so long between 2 ranks at 8 Gbit/s.
 GREY = "#c8c8c8"
 
@@ -45,7 +47,6 @@ def plan(tmp_path):
     return planned
 
 
-@pytest.mark.long(but=["computing0-wait"])
 @pytest.mark.parametrize("waits_in", ["wait", "stream", "barrier"])
 @pytest.mark.parametrize("computing", [(10, 300), (300, 10), (10, 11, 300, 10), (10, 290, 300, 10)])
 def test_a_slow_rank_is_named_in_place_of_a_lossy_method(plan, computing, waits_in):

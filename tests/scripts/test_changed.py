@@ -13,7 +13,7 @@ from places import ROOT
 pytestmark = pytest.mark.long
 
 changed = runpy.run_path(str(ROOT / "scripts/common/changed.py"))
-BUILD = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/release"))
+BUILD = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/dev"))
 
 
 def suites_for(monkeypatch, *files):
@@ -35,12 +35,12 @@ def test_a_layer_gets_its_own_tests_and_the_everyday_ones_above_it():
 @pytest.mark.parametrize(
     ("file", "whole", "presets"),
     [
-        ("compressors/README.md", ["architecture", "manual"], ["release"]),
-        ("tests/frameworks/zero/test_zero3.py", ["frameworks/zero"], ["release"]),
-        ("tests/src/exchange/dense_test.cpp", ["src"], ["release"]),
+        ("compressors/README.md", ["architecture", "manual"], ["dev"]),
+        ("tests/frameworks/zero/test_zero3.py", ["frameworks/zero"], ["dev"]),
+        ("tests/src/exchange/dense_test.cpp", ["src"], ["dev"]),
         ("tests/src/device/calls_test.cpp", ["src/device"], ["simgpu"]),
-        ("src/device/new.cpp", ["compressors", "cuda", "src/device"], ["release", "simgpu"]),
-        ("a new file", ["architecture", "install"], ["release"]),
+        ("src/device/new.cpp", ["compressors", "cuda", "src/device"], ["dev", "simgpu"]),
+        ("a new file", ["architecture", "install"], ["dev"]),
     ],
 )
 def test_each_file_has_a_part(file, whole, presets):

@@ -27,14 +27,14 @@ CLEAN = {
 def tree(tmp_path, tmp_path_factory, monkeypatch):
     """A tree without git, whose build has a unity file and a precompiled header."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
-    for folder in ("scripts/lint", "src", "tests", "build/release"):
+    for folder in ("scripts/lint", "src", "tests", "build/dev"):
         (tmp_path / folder).mkdir(parents=True)
     scripts = [f"scripts/{name}" for name in SCRIPTS]
     for name in [*scripts, "pyproject.toml", ".clang-format", ".clang-tidy"]:
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "scripts/lint/exempt.txt").write_text("\n".join([*scripts, "src/old.hpp"]))
     (tmp_path / "src/old.hpp").write_text(INTEGER_DIVISION.replace(" ", "   "))
-    build = tmp_path / "build/release"
+    build = tmp_path / "build/dev"
     (build / "unity.cxx").write_text(f'#include "{tmp_path}/src/new.cpp"\n')
     command = "c++ -DFROM_THE_BUILD --param=x=1 -include cmake_pch.hxx -c unity.cxx"
     entry = {"directory": str(build), "command": command, "file": "unity.cxx"}
@@ -126,7 +126,7 @@ def test_clang_tidy_runs_again_only_if_its_input_has_changed(tree, tmp_path_fact
     assert runs({}, clone) == (0, 0)
     assert runs({"src/old.hpp": "// a comment\n"}) == (0, 1)
     assert runs({".clang-tidy": "Checks: '*'\n"}) == (0, 1)
-    database = "build/release/compile_commands.json"
+    database = "build/dev/compile_commands.json"
     assert runs({database: (tree / database).read_text().replace("-DFROM", "-DNOT")}) == (0, 1)
     exempt = "scripts/lint/exempt.txt"
     assert runs({exempt: (tree / exempt).read_text().replace("src/old.hpp", "")}) == (0, 1)

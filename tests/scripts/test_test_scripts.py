@@ -47,8 +47,8 @@ TOOLS = {
     "scripts/test_tensorflow.sh": COUNTS,
     "scripts/lint/check_syntax.py": COUNTS,
 }
-EVERYDAY, CI = "build/release -L everyday", "build/release -LE everyday|long"
-LONG, SIMGPU = "build/release -L long", "build/simgpu -L gpu -LE long"
+EVERYDAY, CI = "build/dev -L everyday", "build/dev -LE everyday|long"
+LONG, SIMGPU = "build/dev -L long", "build/simgpu -L gpu -LE long"
 NEEDS_DEBIAN = "test_soft_roce.sh"
 
 
@@ -83,7 +83,7 @@ def run(tmp_path):
         ([], [EVERYDAY]),
         (["--ci"], [CI]),
         (["--long"], [LONG]),
-        (["dev", "simgpu", "--ci"], [CI.replace("release", "dev"), SIMGPU]),
+        (["release", "simgpu", "--all"], ["build/release", SIMGPU]),
     ],
 )
 def test_options_choose_the_tests(run, words, calls):
@@ -93,19 +93,21 @@ def test_options_choose_the_tests(run, words, calls):
 @pytest.mark.parametrize(
     ("words", "work"),
     [
-        ([], ["setup.sh", "release --target everyday_tests"]),
-        (["--ci"], ["setup.sh tests", "release"]),
-        (["--build"], ["setup.sh tests", "release"]),
+        ([], ["setup.sh", "dev --target everyday_tests"]),
+        (["--ci"], ["setup.sh tests", "dev --target ci_tests"]),
+        (["--build"], ["setup.sh tests", "dev --target ci_tests"]),
+        (["simgpu"], ["setup.sh tests", "simgpu --target simgpu_ci_tests"]),
+        (["--build", "--long", "simgpu"], ["setup.sh tests", "simgpu"]),
     ],
 )
-def test_the_everyday_tests_install_and_build_only_what_they_need(run, tmp_path, words, work):
+def test_a_tier_installs_and_builds_only_what_it_needs(run, tmp_path, words, work):
     assert run("scripts/test.sh", *words)[0] == 0
     assert [line.strip() for line in (tmp_path / "builds").read_text().splitlines()] == work
 
 
 def test_a_preset_that_does_not_build_fails_and_the_others_are_tested(run):
     assert run("scripts/test.sh", "--build", "release", "tsan", BROKEN="tsan")[::2] == (1, [])
-    found = run("scripts/test.sh", "tsan", "release", BROKEN="tsan")
+    found = run("scripts/test.sh", "tsan", "dev", BROKEN="tsan")
     assert found == (1, "1 passed, 1 failed", [EVERYDAY])
 
 
@@ -130,7 +132,7 @@ def test_ci_names_what_has_failed_at_its_end(run, tmp_path):
 def test_ci_stores_the_time_of_each_part_and_suite(run, tmp_path):
     assert run(".ci/run")[0] == 0
     rows = (tmp_path / "build/times.md").read_text().splitlines()
-    assert rows[-2:] == ["| release | a | 30 |", "| | 1 quicker suites | 15 |"]
+    assert rows[-2:] == ["| dev | a | 30 |", "| | 1 quicker suites | 15 |"]
     assert {"everyday", "cpu", "simgpu", "lint,", "all"} < {
         row.split()[1] for row in rows if " " in row
     }
@@ -141,7 +143,7 @@ def test_the_long_tier_calls_every_script_that_runs_tests(run):
     calls = run(".ci/run", "--long")[2]
     presets = {"build/asan-ubsan", "build/tsan", "build/cuda"}
     scripts = {script.name for script in ROOT.glob("scripts/test_*.sh")}
-    assert LONG in calls and presets | scripts < {call.split()[0] for call in calls}
+    assert "build/release" in calls and presets | scripts < {call.split()[0] for call in calls}
 
 
 @pytest.mark.parametrize(("workflow", "options"), [("test.yml", []), ("long.yml", ["--long"])])

@@ -52,9 +52,12 @@ endfunction()
 simgpu_planted(driver "a call needs driver 570" "cudaErrorCallRequiresNewerDriver.*FAILED")
 simgpu_planted(peers "peer access is trusted" "the results differ from a sound host.*FAILED")
 
+# The preset's scripts build only these targets, which leave out the tests for CPUs.
+add_custom_target(simgpu_ci_tests)
+add_dependencies(simgpu_ci_tests simulator_test cuda_test src_device_test src_device_specs_test sanitized_changes_test
+  simgpu_torch tersum tersum-run tersum-server tersum-info tersum-plan)
 add_custom_target(simgpu_tests)
-add_dependencies(simgpu_tests simulator_test cuda_test src_device_test simgpu_torch tersum tersum_planted tersum-run tersum-server
-  src_device_specs_test planted_test sanitized_changes_test tersum-info tersum-plan)
+add_dependencies(simgpu_tests simgpu_ci_tests tersum_planted planted_test)
 
 # simgpu_gtest(<name> <parts> <variables> <program>): the tests of a program that lack the mark kLong. The long tier runs it whole.
 function(simgpu_gtest name parts variables program)
@@ -78,19 +81,15 @@ add_test(NAME simgpu.chaos COMMAND ${TERSUM_TORCH_PYTHON} -B ${tests}/chaos/elas
 set_tests_properties(simgpu.chaos PROPERTIES LABELS "gpu;long" TIMEOUT 400 PROCESSORS 2 COST 50 FIXTURES_REQUIRED torch_module
   ENVIRONMENT "PYTHONPATH=${PROJECT_BINARY_DIR}/python;TORCH_EXTENSIONS_DIR=${PROJECT_BINARY_DIR}/tests/torch/extensions;TERSUM_SPIN_US=0")
 
-# The long tests of this file need the package with planted faults.
-take_pytest_files(planted_faults test_planted_faults.py)
-pytest_suite(simgpu.planted_faults TIER long FILES ${planted_faults})
-set_property(TEST simgpu.planted_faults PROPERTY FIXTURES_REQUIRED)
-set_property(TEST simgpu.planted_faults PROPERTY ENVIRONMENT
-  PYTHONPATH=${planted}/python:${python_startup} TORCH_EXTENSIONS_DIR=${planted}/extensions)
-pytest_suite(simgpu.planted_races TIER ci FILES ${planted_faults})
-
-tersum_pytest(device .)
-tersum_pytest(torch ${tests}/torch/gpu)
-tersum_pytest(frameworks ${tests}/frameworks ${tests}/frameworks/auto ${tests}/frameworks/weights ${tests}/frameworks/zero)
-tersum_pytest(auto ${tests}/torch/auto ${tests}/torch/trial)
+# CI has two pytest processes. The ranks of the first start with DeepSpeed and Transformers imported.
+tersum_pytest(main_job . ${tests}/frameworks/zero ${tests}/torch/auto)
 remaining_pytest_folders(folders)
 tersum_pytest(layers ${folders})
+
+# These tests need the package with planted faults.
+set_property(TEST simgpu.test_planted_faults.long PROPERTY FIXTURES_REQUIRED)
+set_property(TEST simgpu.test_planted_faults.long PROPERTY ENVIRONMENT
+  PYTHONPATH=${planted}/python:${python_startup} TORCH_EXTENSIONS_DIR=${planted}/extensions)
+
 set_tests_properties(simgpu.test_ledger.long simgpu.test_main_job.long simgpu.test_memory_bound.long
   PROPERTIES COST 1000)  # They have little code, but take longest.

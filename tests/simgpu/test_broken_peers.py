@@ -20,6 +20,8 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
+pytestmark = pytest.mark.long
+
 sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
 preload("transformers.models.llama.modeling_llama")
 
@@ -129,7 +131,6 @@ def train_with_residuals(rank: Rank, entry: str, saved: list[Any] | None) -> tup
     return bits_of(model), state
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("entry", ["ddp", "fsdp2", "fsdp1", "zero2", "zero3"])
 def test_a_broken_host_goes_on_from_the_residuals_of_a_sound_one(job: Any, entry: str) -> None:
     if entry.startswith("zero") and not importlib.util.find_spec("deepspeed"):

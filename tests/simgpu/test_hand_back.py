@@ -10,6 +10,8 @@ from torch import nn
 from torch.distributed import fsdp
 from unchanged import LEAN, LEFT, TAKEN, run
 
+pytestmark = pytest.mark.long
+
 WIDTH, CAPTURED = 128, "because the program captures a pass of it into a CUDA graph"
 FIXED = {"TERSUM_COMPRESSOR": LEAN}
 
@@ -92,6 +94,7 @@ def job(*arguments, variables=(), function=trained, **options):
     return run(function, *arguments, **options)
 
 
+@pytest.mark.ci(only=["fsdp2-1-variables0"])
 @pytest.mark.parametrize(
     ("kind", "plain_steps", "variables"),
     [

@@ -176,7 +176,7 @@ def added_by_offloading(rank, entries):
         assert 0 < added["delta"] <= 1.5 * added["plain"], (entry, added)
 
 
-@pytest.mark.long(only=["*-2x1", "*-2x4"])
+@pytest.mark.long
 @pytest.mark.parametrize("gpus", [1, 2, 4], ids=["2x1", "2x2", "2x4"])
 @pytest.mark.parametrize("entries", [FSDP, ZERO], ids=["fsdp", "zero"])
 def test_offloading_adds_little_more_than_without_tersum(job, entries, gpus):
@@ -197,6 +197,7 @@ def fine_tuning(rank):
     assert losses["delta"][-1] < losses["delta"][0] - 1
 
 
+@pytest.mark.long
 def test_a_llama_fine_tunes_on_two_hosts_of_two_gpus(job):
     pytest.importorskip("transformers")
     run(job, fine_tuning, 2)

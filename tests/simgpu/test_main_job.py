@@ -12,7 +12,13 @@ preload("transformers.models.llama.modeling_llama", "deepspeed.runtime.zero.stag
 preload("deepspeed.runtime.zero.muon.muon_optimizer", "deepspeed.module_inject.auto_ep_layer")
 
 ENVIRONMENT = {"SIMGPU_DEVICES": "2", "SIMGPU_MIB": "24576", "SIMGPU_LAG_US": "0"}
-CHOSEN = "run: TERSUM_COMPRESSOR=preset:lean TERSUM_TORCH_WEIGHTS=delta:share=gpu"
+LEAN = "run: TERSUM_COMPRESSOR=preset:lean"
+SHARDED = f"{LEAN} TERSUM_TORCH_WEIGHTS=delta:share=gpu TERSUM_TORCH_ACCUMULATION="
+CHOSEN = {"ddp": LEAN, "fsdp2": f"{SHARDED}none", "zero2": f"{SHARDED}local"}
+CHOSEN["zero3"] = CHOSEN["zero2"]
+# The kernel launches that Tersum may add to a rank's step of four micro-batches. The limits are
+# about 1.5 times the measured counts, which `pytest -rP` prints.
+MAX_ADDED_LAUNCHES = {"ddp": 120, "fsdp2": 750, "zero2": 870, "zero3": 870}
 
 
 def require_resume(kind, whole, resumed):
@@ -25,27 +31,34 @@ def require_resume(kind, whole, resumed):
         assert resumed.hashes == whole.hashes and resumed.first["losses"] == [middle, last]
 
 
-@pytest.mark.long(only=["zero2-local", "zero3 --leaf-local"])
-@pytest.mark.parametrize(
-    ("kind", "accumulation"),
-    [("fsdp2", "none"), ("zero2", "local"), ("zero3", "local"), ("zero3 --leaf", "local")],
-)
-def test_it_sends_a_fifth_of_a_ring_and_resumes(tmp_path, device, kind, accumulation):
+@pytest.mark.long(only=["zero2", "zero3 --leaf"])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp2", "zero2", "zero3", "zero3 --leaf"])
+def test_it_learns_with_few_bytes_and_launches_and_resumes(tmp_path, device, layout):
     if not all(map(importlib.util.find_spec, ("transformers", "deepspeed"))):
         pytest.skip("needs Transformers and DeepSpeed")
-    words = PROGRAMS / "fine_tuning.py", tmp_path, *kind.split(), "--device", device
+    kind = layout.split()[0]
+    words = PROGRAMS / "fine_tuning.py", tmp_path, *layout.split(), "--device", device
     options = {"hosts": "aabb", "device": device, "environment": ENVIRONMENT}
+    plain = launch(*words, plain=True, **options).first
     job = functools.partial(launch, *words, **options, auto="preset:lean", emulate="20mbit")
     whole, resumed = job(), job("--resume")
     for result in whole, resumed:
-        assert f"{CHOSEN} TERSUM_TORCH_ACCUMULATION={accumulation}" in result.output
-    first, middle, last = whole.first["losses"]
-    assert first > middle > last
+        assert CHOSEN[kind] in result.output
+    ours = whole.first
+    first, middle, last = ours["losses"]
+    assert first == plain["losses"][0] and first > middle > last
+    assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
     require_resume(kind, whole, resumed)
-    # In each pass a ring gathers the bf16 weights at least once, and scatters their gradients.
-    # One of a host's two ranks sends three quarters of these to the other host.
-    ring = whole.first["passes"] * 2 * 3 / 4 * 2 * whole.first["size"]
+    # One of a host's two ranks sends three quarters of each of a ring's two halves to the other
+    # host. DDP reduces its fp32 gradients once in a step. In each pass, a sharded model gathers its
+    # bf16 weights at least once, and scatters their gradients.
+    element_bytes = 4 * ours["steps"] if kind == "ddp" else 2 * ours["passes"]
+    ring = 2 * 3 / 4 * element_bytes * ours["size"]
+    print(f"{reported_bytes(whole.output) / ring:.3f} of a ring's bytes")
+    print(f"{ours['launches']} launches in a step, and {plain['launches']} without Tersum")
     assert 0 < reported_bytes(whole.output) <= ring / 5
+    assert plain["launches"] > 0
+    assert ours["launches"] - plain["launches"] <= MAX_ADDED_LAUNCHES[kind]
 
 
 @pytest.mark.long

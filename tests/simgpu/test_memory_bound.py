@@ -30,6 +30,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
+pytestmark = pytest.mark.long
+
 preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optimizer")
 preload("deepspeed.module_inject.auto_ep_layer")
 
@@ -71,7 +73,7 @@ def measured_and_estimated(rank, setup, hosts):
     return library, tensors, memory.gpu_bytes(facts, Choices(*setup[1:4]))
 
 
-@pytest.mark.long(but=["usual-zero3"])
+@pytest.mark.ci(only=["usual-zero3"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_gpu_holds_less_than_the_estimate(job, case):
     hosts, setup = CASES[case]
@@ -105,7 +107,7 @@ def buffers_taken(rank, cases):
 KEPT = []  # Nothing may be freed while the next load is measured.
 
 
-@pytest.mark.long(but=["aabb"])
+@pytest.mark.ci(only=["aabb"])
 @pytest.mark.parametrize("hosts", ["ab", "abc", "aabb", "aabbcc", "aab"])
 def test_the_library_knows_its_buffers_within_a_tenth(job, hosts):
     cases = [(LEAN, torch.bfloat16, True, 3), (LEAN, torch.float32, True, 1)]
@@ -139,7 +141,6 @@ def taken_at_the_setup(rank, dtype, hosts, spec):
     return *found, torch.simgpu.ledger().device - torch.accelerator.memory_reserved()
 
 
-@pytest.mark.long(only=["3-dtype1-preset:lean", "3-dtype1-preset:muon"])
 @pytest.mark.parametrize("spec", [LEAN, MUON])
 @pytest.mark.parametrize(("hosts", "dtype"), [(2, torch.bfloat16), (3, torch.float32)])
 def test_the_library_keeps_to_its_bound_for_a_large_model(job, hosts, dtype, spec):
@@ -205,7 +206,7 @@ def announced_and_taken(rank, ways):
     return announced, expected, taken[1] - taken[0]
 
 
-@pytest.mark.long(but=["experts"])
+@pytest.mark.ci(only=["experts"])
 @pytest.mark.parametrize("ways", ["tensor", "experts", "hsdp", "hsdp-across", "plain tensor"])
 def test_the_first_lines_name_the_shares_that_the_gpus_hold(job, ways):
     environment = {"SIMGPU_DEVICES": "2", "SIMGPU_LAG_US": "0"}
@@ -252,7 +253,6 @@ def measured_with_the_least_budget(rank, setup):
     return library, tensors, of_library, memory._buffer_bytes(facts, chosen, budget) - of_library
 
 
-@pytest.mark.long(but=["fsdp2-fp32", "zero3-bf16"])
 @pytest.mark.parametrize("case", WITH_LARGE_EMBEDDING)
 def test_a_large_embedding_does_not_raise_the_peak(job, case):
     setup = WITH_LARGE_EMBEDDING[case]

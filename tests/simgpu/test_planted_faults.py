@@ -1,7 +1,7 @@
 """The tests of tests/torch/gpu fail on the simulated GPU when a fault is planted in Tersum.
 
-Faults in C++ need the package that plant_faults.py makes: `ctest -R simgpu.planted_faults` sees to
-that. Those in Python are planted in the ranks, and CI runs them with `simgpu.device`.
+Faults in C++ need the package that plant_faults.py makes: `ctest -R test_planted_faults` sees to
+that. Those in Python are planted in the ranks, and CI runs them.
 """
 
 import contextlib

@@ -19,6 +19,8 @@ from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
+pytestmark = pytest.mark.long
+
 preload("deepspeed.runtime.zero.stage3", "deepspeed.runtime.zero.muon.muon_optimizer")
 preload("deepspeed.module_inject.auto_ep_layer")
 
@@ -82,6 +84,7 @@ def contexts_after_the_trial(rank: Rank, entry: str) -> list[int]:
     return [index for index in range(2) if torch.simgpu.has_context(index)]
 
 
+@pytest.mark.ci(only=["ddp-aa-peers"])
 @pytest.mark.parametrize("peer_access", ["1", "0"], ids=["peers", "no-peers"])
 @pytest.mark.parametrize(("entry", "hosts"), [("ddp", "aa"), ("fsdp2", "aabb")])
 def test_a_rank_has_a_context_only_on_its_own_gpu(
@@ -136,6 +139,7 @@ def train_on_a_full_card(rank: Rank, entry: str, choices: dict[str, str]) -> lis
     return losses
 
 
+@pytest.mark.ci(only=["zero2"])
 @pytest.mark.parametrize(
     ("entry", "choices"),
     [("zero2", {"accumulation": "local"}), ("fsdp2", {"weights": "delta:share=gpu"})],
@@ -174,6 +178,7 @@ def set_up_without_room(rank: Rank, free: int) -> list[str] | list[float]:
     return errors
 
 
+@pytest.mark.ci
 def test_all_ranks_hear_that_one_has_no_room_at_the_setup(job: Any) -> None:
     options = {"hosts": "ab", "backend": "simnccl", "environment": ENVIRONMENT, "timeout": 60}
     assert job(set_up_without_room, 0, **options) == [["OutOfMemory"]] * 2

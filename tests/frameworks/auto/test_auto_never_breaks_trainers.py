@@ -29,6 +29,8 @@ from unchanged import (
     wrapped,
 )
 
+pytestmark = pytest.mark.long
+
 LOCAL = "TERSUM_TORCH_ACCUMULATION=local"
 
 
@@ -76,7 +78,6 @@ def unsupported(rank, what):
     return weights
 
 
-@pytest.mark.long(but=["pipeline"])
 @pytest.mark.parametrize("what", ["pipeline", "mixture-of-experts", "supports DeepSpeed 0.18.4 to"])
 def test_an_unsupported_engine_is_left_alone(what):
     said = same(unsupported, what, auto=LEAN, tolerance=0)
@@ -108,7 +109,6 @@ def rank_0_goes_first(rank, stage, what):
     return steps(engine)
 
 
-@pytest.mark.long(but=["2-evaluation-ab"])
 @pytest.mark.parametrize(
     ("stage", "what", "hosts"),
     [(2, "evaluation", "ab"), (1, "evaluation", "aa"), (2, "forward", "ab"), (1, "backward", "ab")],
@@ -134,7 +134,7 @@ def resumed(rank, stage, how):
     return steps(engine, range(4, 8))
 
 
-@pytest.mark.long(but=["qint:bits=4+ef"])
+@pytest.mark.ci(only=["qint:bits=4+ef"])
 @pytest.mark.parametrize("spec", [LEAN, "qint:bits=4+ef"])
 def test_a_checkpoint_that_is_loaded_before_the_decision_resumes_bitwise(spec):
     whole = run(resumed, 2, "goes on", auto=spec).results
@@ -158,7 +158,6 @@ def between_micro_batches(rank, stage, call):
     return flat(engine.module), seen
 
 
-@pytest.mark.long(but=["2-zero_grad"])
 @pytest.mark.parametrize(
     ("stage", "call"), [(2, "zero_grad"), (3, "zero_grad"), (3, "safe_get_full_grad")]
 )
@@ -316,13 +315,11 @@ def accelerated(rank, version, has_second_model):
     return flat(model), flat(second), norms
 
 
-@pytest.mark.long(but=["1"])
 @pytest.mark.parametrize("version", [1, 2])
 def test_with_sync_each_batch_a_program_reads_whole_gradients(version):
     assert f"{LOCAL} would send" in same(accelerated, version, False)
 
 
-@pytest.mark.long(but=["1"])
 @pytest.mark.parametrize("version", [1, 2])
 def test_accelerates_sign_is_only_for_the_models_that_it_has_prepared(version):
     said = same(accelerated, version, True, environment=dict([LOCAL.split("=")]))

@@ -14,6 +14,8 @@ from torch.distributed.algorithms._comm_hooks import default_hooks as fsdp1_hook
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, wrapped
 
+pytestmark = pytest.mark.long
+
 KINDS = ["ddp", "fsdp1", "fsdp2", "zero1", "zero2", "zero3"]
 GLOBAL_HOOKS = "torch.nn.modules.module", "torch.optim.optimizer"
 
@@ -102,7 +104,7 @@ def on_a_fast_link(rank):
     del os.environ["TERSUM_EMULATE"]
 
 
-@pytest.mark.long(but=["share one host-fsdp2", "share one host-zero2", "no clear gain-ddp"])
+@pytest.mark.ci(only=["share one host-fsdp2"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("why", ["share one host", "no clear gain", "unsupported"])
 def test_a_job_that_is_left_alone_cannot_tell(kind, why):
@@ -113,7 +115,6 @@ def test_a_job_that_is_left_alone_cannot_tell(kind, why):
     assert ours.results == plain(observer, kind, why == "unsupported")
 
 
-@pytest.mark.long(but=["fsdp2"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "zero3"])
 def test_a_takeover_can_be_told_but_compiles_nothing_again(kind):
     ours, right = run(observer, kind, False, auto=LEAN), plain(observer, kind, False)
@@ -168,9 +169,6 @@ LISTENERS = {
 }
 
 
-@pytest.mark.long(
-    but=["ddp-_has_peers-on_one_rank", "ddp-_watch-on_one_rank", "ddp-on_save-on_one_rank"]
-)
 @pytest.mark.parametrize("ranks", [(1,), (0, 1)], ids=["on_one_rank", "on_all_ranks"])
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, names in LISTENERS.items() for name in names.split()]

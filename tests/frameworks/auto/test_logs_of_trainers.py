@@ -17,6 +17,8 @@ from programs.options import take_cpus_for_gpus, zero_config
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from unchanged import LEAN, LEFT, Net, batch, run, wrapped
 
+pytestmark = pytest.mark.long
+
 NUMBERS = {f"tersum/{name}" for name in ("compressed", "sent_bytes", "dense_bytes")}
 NUMBERS.add("tersum/waited_seconds")
 NOISE = {"tersum/noise_worst", "tersum/noise_median"}
@@ -123,7 +125,7 @@ def history_in(folder):
     return json.loads((folder / "trainer_state.json").read_text())["log_history"]
 
 
-@pytest.mark.long(but=["zero3"])
+@pytest.mark.ci(only=["zero3"])
 @pytest.mark.parametrize("shard", [None, "fsdp2", "zero3", "fsdp1", "zero2"])
 def test_the_trainer_logs_after_a_takeover(tmp_path, shard):
     (seen, config), _ = run(with_trainer, tmp_path, shard, auto=LEAN).results
@@ -156,7 +158,6 @@ def test_the_trainer_logs_nothing_for_a_model_that_is_left_alone(tmp_path):
     assert events_in(tmp_path) == ({}, []) and "tersum" not in str(history_in(tmp_path))
 
 
-@pytest.mark.long
 def test_a_takeover_of_only_the_weights_is_not_called_compressed(tmp_path):
     run(with_trainer, tmp_path, "fsdp2", auto=LEAN, before=prefers_weights_alone)
     series, texts = events_in(tmp_path, "train/")
@@ -212,7 +213,7 @@ def with_lightning(rank, folder, kind="ddp", adapter=None):
     return list(trainer.logged_metrics)
 
 
-@pytest.mark.long(only=["fsdp2-None"])
+@pytest.mark.ci(only=["ddp-None"])
 @pytest.mark.parametrize(
     ("kind", "adapter"), [("ddp", None), ("fsdp2", None), ("fsdp2", {"compressor": LEAN})]
 )
@@ -229,7 +230,6 @@ def test_lightning_logs_at_the_steps_of_its_own_metrics(tmp_path, kind, adapter)
     assert said.count(f"Refuses has not taken {SPEC}") == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "adapter", [{"compressor": LEAN, "overlap": True}, {"sync": "local:steps=2"}]
 )

@@ -13,6 +13,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from unchanged import LEAN, TAKEN, Net, batch, flat, run, wrapped
 
+pytestmark = pytest.mark.long
+
 WARNING = "Warning: Muon learns more slowly with fewer than 8 bits. preset:muon avoids that"
 LINE = "Muon needs 8 bits, so buffers with its matrices are sent with preset:muon"
 FOUR_BITS = "lean:bits=4"
@@ -75,7 +77,7 @@ def train(rank, kind, name):
     return flat(model)
 
 
-@pytest.mark.long(but=["ddp-torch-preset:lean-1-0"])
+@pytest.mark.ci(only=["ddp-torch-preset:lean-1-0"])
 @pytest.mark.parametrize(
     ("kind", "name", "spec", "lines", "warnings"),
     [
@@ -107,7 +109,6 @@ def train_engine(rank):
     return flat(engine)
 
 
-@pytest.mark.long
 def test_deepspeeds_muon_gets_8_bits_and_stays_nearer_to_plain():
     plain = run(train_engine).results[0]
     lean, four = (run(train_engine, auto=spec) for spec in (LEAN, FOUR_BITS))
@@ -202,7 +203,6 @@ def follow_muon(rank, kind):
     assert tersum.torch.patches() == []
 
 
-@pytest.mark.long(but=["fsdp1"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "fsdp1"])
 def test_a_preset_gives_the_bits_of_rules_for_muons_matrices(kind):
     run(follow_muon, kind)

@@ -16,6 +16,8 @@ from rank_processes import run_ranks
 from tersum._exchange.kept import KeptExchange
 from tersum.jax import _exchange
 
+pytestmark = pytest.mark.long
+
 NAMES = ["embed", "layer_9", "layer_10", "body", "head"]  # in the order of the forward pass
 WIDTH = 96
 PARTS = {"TERSUM_BUCKET_BYTES": "4096", "TERSUM_COMPRESS_MIN_BYTES": "1"}
@@ -190,6 +192,7 @@ def checks(me):
     check_kernels_of_convolutions(me.rank)
 
 
+@pytest.mark.ci
 def test_the_last_layer_leaves_before_the_first_has_its_gradient():
     # One job has all checks, since JAX starts slowly.
     run_ranks(checks, backend=None, environment={**PARTS, "TERSUM_CHECK_REPLICAS": "0"})

@@ -195,7 +195,7 @@ def failures(request, device):
     return failures_of(cases, device, backend="gloo", hosts="ab", environment=SMALL_BUCKETS)
 
 
-@pytest.mark.ci(on="gpus", only=["*offload*", "*counts*"])
+@pytest.mark.ci(on="gpus", only=["counts 2", "counts 3", "offload 2"])
 @pytest.mark.parametrize("name", CASES)
 def test_two_ranks(failures, name):
     assert name not in failures, failures[name]
@@ -372,7 +372,7 @@ def slow_failures(device):
 
 
 @pytest.mark.long
-@pytest.mark.ci(on="gpus")
+@pytest.mark.ci(on="gpus", only=["bf16", "overlapped", "offloaded"])
 @pytest.mark.parametrize("name", WAITING)
 def test_waiting_payloads_on_two_ranks(slow_failures, name):
     assert name not in slow_failures, slow_failures[name]

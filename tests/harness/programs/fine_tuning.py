@@ -1,6 +1,7 @@
 """Fine-tunes a small Llama, with evaluations and a checkpoint. It knows nothing of Tersum."""
 
 import argparse
+import contextlib
 import importlib
 from pathlib import Path
 
@@ -15,7 +16,7 @@ STEPS, SAVED = 3, 2
 
 parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path)
-parser.add_argument("kind", choices=["fsdp2", "zero2", "zero3"])
+parser.add_argument("kind", choices=["ddp", "fsdp2", "zero2", "zero3"])
 parser.add_argument("--device", default="cpu")
 parser.add_argument("--resume", action="store_true")
 parser.add_argument("--words", type=int, default=128, help="with more, the head is tied")
@@ -48,7 +49,9 @@ if options.lora:
     if options.leaf:
         llama.enable_input_require_grads()
 size = sum(parameter.numel() for parameter in llama.parameters())
-if not is_zero:
+if options.kind == "ddp":
+    model = torch.nn.parallel.DistributedDataParallel(llama)
+elif options.kind == "fsdp2":
     mesh = init_device_mesh(device.type, (dist.get_world_size(),))
     for module in (*llama.model.layers, llama):
         fsdp.fully_shard(module, mesh=mesh, mp_policy=fsdp.MixedPrecisionPolicy(torch.bfloat16))
@@ -81,23 +84,33 @@ def evaluate():
     with torch.no_grad():
         loss = loss_of(STEPS * MICRO_BATCHES).item()
     model.train()
-    if not is_zero:
+    if options.kind == "fsdp2":
         model.reshard()
     return loss
 
 
 def train_a_step(step):
     for micro in range(MICRO_BATCHES):
-        loss = loss_of(step * MICRO_BATCHES + micro)
-        if is_zero:
-            model.backward(loss)
-            model.step()
-        else:
-            (loss / MICRO_BATCHES).backward()
+        is_local = options.kind == "ddp" and micro + 1 < MICRO_BATCHES
+        with model.no_sync() if is_local else contextlib.nullcontext():
+            loss = loss_of(step * MICRO_BATCHES + micro)
+            if is_zero:
+                model.backward(loss)
+                model.step()
+            else:
+                (loss / MICRO_BATCHES).backward()
     if not is_zero:
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
+
+
+def kernel_launches():
+    """Returns how many kernels this process has launched. Only the simulated GPU counts them."""
+    if device.type != "simgpu":
+        return 0
+    torch.simgpu.synchronize()
+    return torch.simgpu.ledger().launches
 
 
 own_file = options.folder / f"saved-{dist.get_rank()}.pt"
@@ -113,7 +126,9 @@ for _ in range(options.score):
 losses = [evaluate()]
 ballast = torch.empty(options.ballast, dtype=torch.uint8, device=device)
 for step in range(SAVED if options.resume else 0, STEPS):
+    before = kernel_launches()
     train_a_step(step)
+    launches = kernel_launches() - before
     if step + 1 == SAVED:
         losses.append(evaluate())
         if is_zero:
@@ -124,5 +139,6 @@ losses.append(evaluate())
 
 peak = 0 if device.type == "cpu" else torch.accelerator.max_memory_allocated()
 passes = STEPS * MICRO_BATCHES
-write_result(options.folder, llama, losses=losses, size=size, passes=passes, peak=peak)
+counts = {"size": size, "steps": STEPS, "passes": passes, "peak": peak, "launches": launches}
+write_result(options.folder, llama, losses=losses, **counts)
 dist.barrier()

@@ -11,6 +11,8 @@ import torch
 from horovod_support import Given, distributed, flat, init, rand, run, train
 from tersum._exchange.kept import KeptExchange
 
+pytestmark = pytest.mark.long
+
 SPEC, SHAPE, STEPS = "topk:ratio=0.25+ef", (64, 64), 3
 
 
@@ -89,6 +91,7 @@ def same_bits(rank, folder):
             assert torch.equal(train(*parts, rank.rank, range(2, 4)), expected)
 
 
+@pytest.mark.ci
 def test_a_live_or_a_new_optimizer_resumes_with_the_same_bits(job, tmp_path):
     run(job, same_bits, tmp_path, ranks=3)
 

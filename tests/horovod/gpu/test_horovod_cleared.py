@@ -7,6 +7,8 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, flat, init, rand, run
 
+pytestmark = pytest.mark.long
+
 SHAPE = (64, 64)
 LINE = "goes on without error feedback"
 
@@ -58,6 +60,7 @@ def clearing(rank):
         trained(rank, "bszx" + "z" * rank.rank + "b")
 
 
+@pytest.mark.ci
 def test_a_cleared_reduction_has_never_happened(job, capfd):
     run(job, clearing)
     assert LINE not in capfd.readouterr().err

@@ -10,7 +10,7 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, flat, init, loss_of, mlp, rand, run, train
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 ELEMENTS = 64 * 64 + 33 * 70 + 5
 
@@ -32,7 +32,6 @@ def here_and_on_the_cpu(rank, options):
     return results
 
 
-@pytest.mark.long(but=["dense-aa"])
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
 @pytest.mark.parametrize(
     ("options", "share", "error"),
@@ -98,6 +97,7 @@ def uneven(rank, spec):
     return weights, train(model, optimizer, rank.rank, [4])
 
 
+@pytest.mark.ci(only=["None"])
 @pytest.mark.parametrize("spec", [None, "none"])
 def test_a_rank_that_has_joined_counts_as_zeros(job, spec):
     first, second = run(job, uneven, spec)
@@ -201,6 +201,7 @@ def clipped(rank, spec):
     torch.testing.assert_close(flat(model), flat(alone))
 
 
+@pytest.mark.ci(only=["None"])
 @pytest.mark.parametrize("spec", [None, "none"])
 def test_clipping_sees_the_average(job, spec):
     run(job, clipped, spec)
@@ -244,6 +245,7 @@ def restored(rank):
     assert torch.equal(train(model, optimizer, rank.rank, range(2, 4)), expected)
 
 
+@pytest.mark.ci
 def test_elastic_state_returns_to_the_commit_with_its_residuals(job):
     run(job, restored)
 

@@ -17,7 +17,7 @@ WIDTH = 256
 
 pytestmark = [
     pytest.mark.long(on="gpus"),
-    pytest.mark.skipif(not os.path.isdir(KERAS), reason="scripts/test.sh simgpu installs Keras"),
+    pytest.mark.skipif(not os.path.isdir(KERAS), reason="scripts/test_simgpu.sh installs Keras"),
 ]
 
 
@@ -70,7 +70,6 @@ def count_pcie(rank):
         assert counters["sent_bytes"] < counters["dense_bytes"] / 6
 
 
-@pytest.mark.ci(on="gpus")
 def test_a_step_moves_over_pcie_at_most_twice_its_payloads(job, device):
     if device != "simgpu":
         pytest.skip("only the simulated GPU counts them")
@@ -112,7 +111,6 @@ def eventful(rank, folder):
     return weights_of(model)
 
 
-@pytest.mark.ci(on="gpus", only=["aa"])
 @pytest.mark.parametrize("hosts", ["aa", "ab"])
 def test_changes_and_a_resume_give_the_weights_of_the_cpu(job, device, hosts, tmp_path):
     if device == "cpu":

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from horovod_support import Given, distributed, init, mlp, rand, run, train
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 LARGE = (17 << 20) // 4 + 3  # elements that take two rounds
 
 
@@ -174,7 +174,6 @@ def beside_others(me):
     dist.destroy_process_group()
 
 
-@pytest.mark.ci(on="gpus")
 def test_calls_in_different_orders_beside_nccl_and_an_exchange(job):
     run(job, beside_others, hosts="aa")
 

@@ -1,8 +1,11 @@
 """Horovod's ranks, process sets, sampler and derivatives of operations, against known values."""
 
+import pytest
 import tersum.horovod.torch as hvd
 import torch
 from horovod_support import run
+
+pytestmark = pytest.mark.long
 
 
 def places(rank):

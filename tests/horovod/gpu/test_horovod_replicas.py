@@ -7,6 +7,8 @@ import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, run, train
 
+pytestmark = pytest.mark.long
+
 MESSAGE = r"weights\.1 differs between the ranks.*broadcast_parameters.*TERSUM_CHECK_REPLICAS=0"
 WAYS = [{}, {"spec": "sign+ef"}, {"op": hvd.Adasum}, {"op": hvd.Sum, "groups": 2}]
 

@@ -20,6 +20,8 @@ from saves_anywhere import SPEC, FrontEnd, Loop, Net
 from tersum._exchange.kept import KeptExchange
 from torch.utils._pytree import tree_map_only
 
+pytestmark = pytest.mark.long
+
 
 class Horovod(FrontEnd):
     beginnings = "", "xz"

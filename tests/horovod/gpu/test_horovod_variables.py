@@ -1,9 +1,12 @@
 """What TERSUM_SUM_COMPRESSOR and TERSUM_COMPRESSOR reach in horovod.torch."""
 
+import pytest
 import tersum
 import tersum.horovod.torch as hvd
 import torch
 from horovod_support import Given, distributed, rand, run, train
+
+pytestmark = pytest.mark.long
 
 
 def is_lossy(result, exact):

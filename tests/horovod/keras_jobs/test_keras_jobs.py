@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from loops import loop_suite
+from front_ends import gradient_checks
 from tersum._paths import program
 
 pytestmark = pytest.mark.long
@@ -67,35 +67,21 @@ def test_graphs_need_only_one_inter_op_thread():
     assert_cases_pass(*files, "-k", "not saved_model", TF_NUM_INTEROP_THREADS="1")
 
 
-LOOPS = HERE.parents[1] / "loops/keras_loops.py"
+COUNT_BYTES = HERE.parents[1] / "front_ends/keras_front_end.py"
 FRONT_ENDS = {"tensorflow": "optimizer,tape", "jax": "optimizer", "torch": "optimizer"}
-
-
-@pytest.mark.ci
-def test_the_loops_of_the_suite_keep_their_residuals():
-    status, output = run_job(LOOPS, "loops", FRONT_ENDS["tensorflow"], loop_suite.TOPK)
-    assert status == 0, output
-
-
-@pytest.mark.parametrize("backend", FRONT_ENDS)
-def test_the_loops_of_the_suite_end_near_their_controls(backend):
-    status, output = run_job(
-        LOOPS, "loops", FRONT_ENDS[backend], *loop_suite.SPECS, backend=backend
-    )
-    assert status == 0, output
 
 
 @pytest.mark.parametrize("backend", FRONT_ENDS)
 def test_a_host_sends_one_copy(backend):
     def count(hosts):
-        arguments = LOOPS, "bytes", FRONT_ENDS[backend], *loop_suite.all_specs()
+        arguments = COUNT_BYTES, FRONT_ENDS[backend], *gradient_checks.all_specs()
         status, output = run_job(*arguments, backend=backend, ranks=len(hosts))
         assert status == 0, output
         return json.loads(re.search(r"bytes: (.*)", output)[1])
 
-    alone, together = map(count, loop_suite.HOSTS)
+    alone, together = map(count, gradient_checks.HOSTS)
     for case in alone:
-        loop_suite.assert_one_copy(case, alone[case], together[case])
+        gradient_checks.assert_one_copy(case, alone[case], together[case])
 
 
 def python_of(release):

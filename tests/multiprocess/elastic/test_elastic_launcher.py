@@ -17,6 +17,8 @@ from ports import free_port
 from tersum._library import call
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 RANK = (*PYTHON, Path(__file__).with_name("counting_rank.py"))
 RUN = (program("tersum-run"), "--elastic", "--horovod")
 SECRET = {"TERSUM_SECRET": "of this test"}
@@ -66,6 +68,7 @@ def finish(*jobs, folder=Path()):
     return "".join(job.end() for job in jobs)
 
 
+@pytest.mark.ci
 def test_the_job_outlives_all_its_first_ranks(start):
     job = start(*RUN, "-n3", "--restart-delay=0", "--", *RANK)
     for worker in range(3):
@@ -126,7 +129,6 @@ def test_training_begins_anew_if_only_newcomers_are_left(start):
     assert "it begins anew" in finish(job)
 
 
-@pytest.mark.long
 def test_a_rank_that_hangs_is_ended_and_replaced(start):
     options = "-n2", "--restart-delay=0", "--timeout-hang=3000"
     job = start(*RUN, *options, "--", *RANK, TERSUM_HEARTBEAT_TIMEOUT_MS=2000)
@@ -135,7 +137,6 @@ def test_a_rank_that_hangs_is_ended_and_replaced(start):
     assert "rank 0 has not come back" in finish(job)
 
 
-@pytest.mark.long
 def test_a_newcomer_that_hangs_is_ended(start):
     options = "-n2", "--restart-delay=0", "--timeout-hang=2000"
     job = start(*RUN, *options, "--", *RANK, TERSUM_HEARTBEAT_TIMEOUT_MS=2000)
@@ -160,7 +161,6 @@ def test_a_rank_that_comes_too_late_is_ended(start):
     finish(job)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("delay", [0, 3_600_000])
 @pytest.mark.parametrize("command", [("false",), RANK], ids=["at once", "in training"])
 def test_a_program_that_fails_everywhere_is_not_started_for_ever(start, command, delay):
@@ -170,6 +170,7 @@ def test_a_program_that_fails_everywhere_is_not_started_for_ever(start, command,
     assert job.child.returncode == 1
 
 
+@pytest.mark.ci
 def test_sigterm_ends_the_job(start):
     job = start(*RUN, "-n2", "--restart-delay=0", "--", *RANK)
     pid, *_ = seen(job, 1, "is rank 1 of 2")
@@ -249,7 +250,6 @@ def test_launchers_that_share_dev_shm_but_not_their_processes_keep_their_folders
     finish(job)
 
 
-@pytest.mark.long
 def test_a_rank_that_may_found_does_so_only_if_nobody_knows_of_a_job(start):
     first, second, nobody = (f"127.0.0.1:{free_port()}" for _ in range(3))
     variables = {"TERSUM_HEARTBEAT_TIMEOUT_MS": 2000, "TERSUM_LOG": "info", **SECRET}

@@ -22,6 +22,8 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[3]
 SMALL, TINY, DILOCO = "preset:small", "preset:tiny", "diloco:steps=4"
 
@@ -85,7 +87,7 @@ def clipped(rank, kind, spec=None, follow=True):
     return weights(model)
 
 
-@pytest.mark.long(but=["ddp-preset:tiny"])
+@pytest.mark.ci(only=["ddp-preset:tiny"])
 @pytest.mark.parametrize(
     ("kind", "spec"), [("ddp", SMALL), ("ddp", TINY), ("fsdp2", TINY), ("fsdp1", TINY)]
 )
@@ -132,7 +134,6 @@ def with_habit(rank, habit):
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("method", [SMALL, "preset:lean", DILOCO])
 def test_habits_change_nothing(method):
     right = run(with_habit, None, method=method)
@@ -180,7 +181,6 @@ def folds(rank, ports, calls_compress):
     return files[-1] - files[1]
 
 
-@pytest.mark.long(but=["None"])
 @pytest.mark.parametrize("method", [None, SMALL, DILOCO])
 def test_one_model_after_another(method):
     options = {"method": method, "backend": None}
@@ -268,7 +268,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
 def test_it_trains_without_a_compiler_and_ends_quietly(tmp_path):
     (tmp_path / "train.py").write_text(WITHOUT_COMPILER)
     variables = {"PATH": str(tmp_path), "TORCH_EXTENSIONS_DIR": str(tmp_path / "modules")}

@@ -13,6 +13,8 @@ from ports import free_port
 from torch import nn
 from written_support import RANKS, Run, replicas_of, run, through_a_file, through_numpy, values
 
+pytestmark = pytest.mark.long
+
 
 def without_the_first_rank(rank, writers):
     job = Run(rank)
@@ -71,7 +73,6 @@ if rank == 1:
 """
 
 
-@pytest.mark.long
 def test_rank_0_stays_for_a_write_in_the_last_line_of_another_rank(tmp_path):
     (script := tmp_path / "script.py").write_text(LAST_LINE)
     common = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}

@@ -12,6 +12,8 @@ from tersum.torch import _launcher
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 TINY, STEPS = "preset:tiny", 7
 
 
@@ -92,7 +94,7 @@ def both(function, *arguments):
     ]
 
 
-@pytest.mark.long(but=["habits1-places1"])
+@pytest.mark.ci(only=["habits1-places1"])
 @pytest.mark.parametrize(
     ("habits", "places"),
     [

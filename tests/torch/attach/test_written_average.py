@@ -27,6 +27,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from written_support import RANKS, Run, replicas_of, run, through_a_file, through_numpy, values
 
+pytestmark = pytest.mark.long
+
 
 def in_all_ways(rank):
     job = Run(rank)
@@ -52,6 +54,7 @@ def in_all_ways(rank):
             dist.barrier()
 
 
+@pytest.mark.ci(only=["gloo"])
 @pytest.mark.parametrize("backend", ["gloo", pytest.param("tersum", marks=pytest.mark.long)])
 def test_rank_0_writes_the_average_of_its_step_and_the_model_stays(backend):
     run(in_all_ways, backend=backend)
@@ -68,6 +71,7 @@ def with_safetensors(rank, folder):
     dist.barrier()
 
 
+@pytest.mark.ci
 def test_safetensors_get_the_average_too(tmp_path):
     pytest.importorskip("safetensors")
     run(with_safetensors, tmp_path)

@@ -19,7 +19,7 @@ from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 LOSSY = 0.01  # Three steps with 4 bits move no weight further from the plain one.
 
@@ -145,14 +145,12 @@ def compiled(rank, kind, form, backend=None):
     return flat(model), torch.tensor(graphs)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 @pytest.mark.parametrize("form", ["inside", "outside", "step"])
 def test_a_takeover_compiles_the_graphs_of_the_plain_job(kind, form):
     assert TAKEN in same(compiled, kind, form, auto=LEAN, tolerance=LOSSY)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_model_trains_with_inductor(kind, tmp_path_factory):
     cache = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.getbasetemp() / "inductor")}
@@ -209,6 +207,7 @@ def loses_a_rank(rank, kind, dying, when):
     os._exit(0)
 
 
+@pytest.mark.ci(only=["ddp-1-before"])
 @pytest.mark.parametrize(
     ("kind", "dying", "when"),
     [
@@ -231,7 +230,6 @@ def with_a_late_rank(rank):
     train(model)
 
 
-@pytest.mark.long
 def test_a_late_rank_is_waited_for():
     assert TAKEN in run(with_a_late_rank, auto=LEAN).said
 
@@ -294,6 +292,7 @@ def fails_to_save(rank):
         optimizer.state_dict()
 
 
+@pytest.mark.ci
 def test_an_error_after_a_takeover_is_not_hidden():
     assert LEFT not in run(fails_to_save, auto="qint:bits=4+ef").said
 
@@ -310,6 +309,5 @@ def moves_its_model_after_loading(rank):
     return train(model, optimizer=optimizer)
 
 
-@pytest.mark.long
 def test_a_model_can_be_moved_between_loading_and_training():
     assert TAKEN in same(moves_its_model_after_loading, auto=LEAN, tolerance=LOSSY)

@@ -30,7 +30,7 @@ from unchanged import (
     wrapped,
 )
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 NEEDS_FSDP2 = pytest.mark.skipif(
     not hasattr(fsdp.FSDPModule, "set_custom_reduce_scatter"), reason="no custom collectives"
@@ -124,6 +124,7 @@ def with_hook(rank, kind, when):
     return weights, len(calls)
 
 
+@pytest.mark.ci(only=["own-0-ab"])
 @pytest.mark.parametrize(
     ("kind", "when", "hosts"),
     [
@@ -141,6 +142,7 @@ def test_the_programs_hook_works_as_without_the_variable(kind, when, hosts):
     assert said.count(LEFT) == 1 and TAKEN not in said
 
 
+@pytest.mark.ci(only=["own-preset:lean"])
 @pytest.mark.parametrize(("kind", "spec"), [("own", LEAN), ("own", "qint+ef"), ("fsdp1", "none")])
 def test_a_model_that_was_taken_over_gives_way_to_a_late_hook(kind, spec):
     said = same(with_hook, kind, 2, auto=spec, tolerance=LOSSY)
@@ -172,7 +174,6 @@ def compiled(rank, reducer, fullgraph):
     return train(torch.compile(wrapped("ddp"), backend="eager", fullgraph=fullgraph))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("reducer", "fullgraph", "words"),
     [(True, False, TAKEN), ("python_reducer", True, "DDP's buckets")],
@@ -242,7 +243,6 @@ def with_head_outside(rank):
     return flat(model)
 
 
-@pytest.mark.long
 def test_a_decision_between_the_passes_keeps_what_fsdp_has_unsharded():
     assert "WEIGHTS=delta" in same(with_head_outside, hosts="abab")
 
@@ -304,6 +304,7 @@ def renamed_on_the_first_host(rank):
         del torch.amp.GradScaler._maybe_opt_step
 
 
+@pytest.mark.ci(only=["old_everywhere-ddp-ab-this is PyTorch 2.7.1"])
 @pytest.mark.parametrize(
     ("before", "kind", "hosts", "words"),
     [
@@ -339,6 +340,7 @@ def with_adam(rank, kind):
     return weights
 
 
+@pytest.mark.ci(only=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2"])
 def test_a_spec_that_does_not_suit_the_model_leaves_it_alone(kind):
     said = same(with_adam, kind, auto="topk:ratio=0.01+ef+momentum=0.9", tolerance=0)
@@ -355,6 +357,7 @@ def test_transports_that_were_named_for_mpi_do_not_count():
     assert TAKEN in run(usual, "ddp", auto=LEAN, **options).said
 
 
+@pytest.mark.ci
 def test_a_transport_that_cannot_start_ends_no_job():
     variables = {"TERSUM_JOIN_TIMEOUT_MS": "2000", "TERSUM_TRANSPORT": "ucx", "UCX_TLS": "rc"}
     said = same(usual, "ddp", auto=LEAN, tolerance=0, environment=variables)
@@ -377,7 +380,6 @@ def behind_firewalls(walled):
     return start
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "spec", "hosts", "walled", "words"),
     [

@@ -119,7 +119,6 @@ def test_a_zero3_engine_without_an_optimizer_gets_delta_in_its_second_pass(train
     assert float(re.search(r" sent .*\((\S+) %\)", result.output)[1]) < 40  # one of three
 
 
-@pytest.mark.ci(on="gpus")
 def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     """Adam will need 12 bytes for each parameter, and delta needs 2."""
     net = runpy.run_path(str(PROGRAMS / "small_gpt.py"))["SmallGpt"](128)
@@ -153,7 +152,6 @@ BUSY = """if True:
 """
 
 
-@pytest.mark.ci(on="gpus", only=["current_stream"])
 @pytest.mark.parametrize(
     ("stream", "seconds", "words"),
     [
@@ -170,7 +168,6 @@ def test_the_trial_waits_for_the_programs_own_work(train, stream, seconds, words
     assert words in job(prelude=prelude).output
 
 
-@pytest.mark.ci(on="gpus")
 def test_memory_in_pytorchs_cache_counts_as_free(train):
     prelude = """if True:
         import torch
@@ -188,7 +185,6 @@ def test_memory_in_pytorchs_cache_counts_as_free(train):
     assert chosen_in(job(prelude=prelude, mib=400).output)[0] == LEAN
 
 
-@pytest.mark.ci(on="gpus")
 def test_residuals_count_but_what_the_user_sets_is_kept(train):
     job = functools.partial(train, "ddp", "--steps", 1, hosts="ab", emulate=SLOW, mib=288)
     assert chosen_in(job(auto=LEAN).output) == [LEAN]
@@ -197,7 +193,6 @@ def test_residuals_count_but_what_the_user_sets_is_kept(train):
     assert chosen_in(output) == [RESIDUALS] and "kept your TERSUM_COMPRESSOR" in output
 
 
-@pytest.mark.ci(on="gpus", only=["ddp-ab-None"])
 @pytest.mark.parametrize(
     ("kind", "hosts", "accumulation"),
     [

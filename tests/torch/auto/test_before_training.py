@@ -9,7 +9,7 @@ import pytest
 import torch
 from unchanged import LEAN, LEFT, TAKEN, Block, Net, batch, run, same, train, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 ONLY_WEIGHTS = "takes over the weights of"
 SIZE = 4 * sum(one.numel() for one in Net().parameters())
@@ -39,6 +39,7 @@ def never_trains(rank, kind, passes, mode):
     return torch.tensor(found)
 
 
+@pytest.mark.ci(only=["fsdp1-no_grad"])
 @pytest.mark.parametrize(
     ("kind", "mode"),
     [("fsdp1", torch.no_grad), ("fsdp2", torch.no_grad), ("fsdp2", torch.inference_mode)],
@@ -72,7 +73,6 @@ def scores_and_trains(rank, kind, passes):
     return weights
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])
 def test_training_after_scoring_gets_the_bits_of_training_alone(kind):
     first, alone = (run(scores_and_trains, kind, passes, auto=LEAN) for passes in (3, 0))
@@ -101,7 +101,6 @@ def scores_around_training(rank):
     return before, sent_in_a_pass(reference)
 
 
-@pytest.mark.long
 def test_a_host_keeps_room_for_an_optimizer_that_may_come_later():
     """Half of the free memory is 1.5 copies of the weights, and that optimizer would take 1."""
     options = {"auto": LEAN, "before": with_little_host_memory}
@@ -144,7 +143,6 @@ def tunes(rank, kind):
     return weights
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "options"),
     [

@@ -14,7 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.checkpoint import checkpoint
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, flat, run, same, train, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 RESIDUALS = "qint:bits=4+ef"
 
@@ -44,7 +44,6 @@ def reloads(rank, kind):
     return found
 
 
-@pytest.mark.long(but=["ddp-preset:lean"])
 @pytest.mark.parametrize("spec", [LEAN, RESIDUALS])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp1", "fsdp2", "hsdp"])
 def test_loading_the_present_state_on_any_ranks_changes_no_bit(kind, spec):
@@ -72,6 +71,7 @@ def rolls_back(rank, kind):
     return first, train(model, range(2, 4), optimizer)
 
 
+@pytest.mark.ci(only=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_state_that_all_ranks_load_restores_the_residuals(kind):
     results, said = run(rolls_back, kind, auto=RESIDUALS)
@@ -109,7 +109,7 @@ def unfreezes(rank, kind):
     return train(model, range(2, 5))
 
 
-@pytest.mark.long(but=["fsdp1-ab"])
+@pytest.mark.ci(only=["fsdp1-ab"])
 @pytest.mark.parametrize(("kind", "hosts"), [("fsdp1", "ab"), ("fsdp2", "ab"), ("hsdp", "aabb")])
 def test_a_model_gets_the_compressor_once_enough_of_it_is_unfrozen(kind, hosts):
     said = same(unfreezes, kind, auto=LEAN, hosts=hosts, tolerance=0.01)
@@ -135,7 +135,6 @@ def waits_and_is_dropped(rank):
     return train(wrapped("hsdp", net))
 
 
-@pytest.mark.long
 def test_a_backward_pass_decides_only_on_the_models_in_its_graph():
     said = same(waits_and_is_dropped, auto=LEAN, hosts="aabb", tolerance=0.01)
     assert said.count(TAKEN) == 1
@@ -263,7 +262,6 @@ def trains_ddp(rank):
     train(wrapped("ddp"), range(4))
 
 
-@pytest.mark.long
 def test_the_figures_are_those_of_a_whole_host_whichever_has_rank_0():
     size = 4 * sum(one.numel() for one in Net().parameters())
     for hosts in "abb", "aab":

@@ -13,6 +13,8 @@ from tersum.torch import _link
 from tersum.torch._attach.lines import rdma
 from unchanged import LEAN, TAKEN, run, train, wrapped
 
+pytestmark = pytest.mark.long
+
 CLONE_NEWUSER = 0x10000000
 MUNMAP = 'ctypes.string_at(ctypes.CDLL("libc.so.6").munmap, 12).hex()'
 

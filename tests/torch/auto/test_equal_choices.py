@@ -17,7 +17,7 @@ from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint import state_dict as states
 from unchanged import LEAN, LEFT, TAKEN, Net, run, train, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 REPEAT = "add these to repeat this run: "
 SIZE = 4 * sum(parameter.numel() for parameter in Net().parameters())
@@ -44,7 +44,6 @@ def tries_rates(rank, count, has_new_shapes):
     return holdings()[0] - threads, max(0, holdings()[1] - descriptors)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("count", "has_new_shapes"), [(3, True), (30, False), (8, True)])
 def test_many_models_leave_no_thread_and_those_of_one_shape_share_a_trial(count, has_new_shapes):
     results, said = run(tries_rates, count, has_new_shapes, auto=LEAN, timeout=600)
@@ -58,7 +57,6 @@ def trains_in_two_groups(rank):
         train(wrapped("ddp", process_group=dist.new_group()), range(1))
 
 
-@pytest.mark.long
 def test_a_new_process_group_of_the_same_ranks_needs_no_new_trial():
     said = run(trains_in_two_groups, auto=LEAN).said
     assert (said.count("measured with"), said.count("measured before")) == (1, 1)
@@ -102,6 +100,7 @@ def saves_or_resumes(rank, kind, folder, resumes):
         torch.save(optimizer.state_dict(), path)
 
 
+@pytest.mark.ci(only=["ddp-None-gains_nothing-advised0"])
 @pytest.mark.parametrize(
     ("kind", "first", "second", "advised"),
     [
@@ -153,7 +152,6 @@ def test_the_optimizer_of_one_host_takes_nothing_from_the_limit_of_another():
     assert "weights: only their changes" in said and REPEAT in said
 
 
-@pytest.mark.long
 def test_no_variables_repeat_a_run_with_a_partial_copy():
     said = run(trains, auto=LEAN, environment={"TERSUM_DELTA_BYTES": str(SIZE // 2)}).said
     assert "only the changes of" in said and REPEAT not in said

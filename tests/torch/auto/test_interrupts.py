@@ -14,6 +14,8 @@ import torch.distributed as dist
 from ports import free_port
 from unchanged import LEAN, SLOW, TAKEN, batch, run, train, wrapped
 
+pytestmark = pytest.mark.long
+
 # The signal comes in the first call of one of these functions.
 MOMENTS = {
     "survey": ("_attach.kinds", "Kind", "sizes"),
@@ -58,7 +60,7 @@ def interrupted(rank, moment, kind):
     train(wrapped("ddp"), range(1))
 
 
-@pytest.mark.long(but=["weights-KeyboardInterrupt"])
+@pytest.mark.ci(only=["weights-KeyboardInterrupt"])
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, Preempted])
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_the_program_gets_its_exception_and_can_go_on(moment, kind):
@@ -129,7 +131,6 @@ finally:
 """
 
 
-@pytest.mark.long
 def test_a_thread_that_waits_for_a_busy_gpu_ends_before_the_interpreter():
     done = subprocess.run([sys.executable, "-c", BUSY_GPU], capture_output=True, text=True)
     assert done.returncode == -signal.SIGINT and "has left PyTorch" in done.stdout, done.stderr
@@ -147,7 +148,6 @@ unchanged.train(model, range(10**6), optimizer)
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_each_process_ends_by_its_interrupt(seed):
     variables = {**os.environ, "TERSUM_AUTO": LEAN, "TERSUM_EMULATE": SLOW, "WORLD_SIZE": "2"}

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from unchanged import LEAN, LEFT, Net, batch, flat, run, same, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 SIZE = 4 * sum(parameter.numel() for parameter in Net().parameters())
 
@@ -35,6 +35,7 @@ def distils(rank, kind, steps, learns_from):
     multiprocessing.util._run_finalizers(100)
 
 
+@pytest.mark.ci(only=["fsdp2-11-99"])
 @pytest.mark.parametrize(
     ("kind", "steps", "learns_from"),
     [("fsdp2", 11, 99), ("fsdp1", 11, 99), ("fsdp2", 2, 99), ("fsdp2", 13, 12)],
@@ -93,7 +94,6 @@ def scores_around_a_release(rank):
     return sent_by(model) - before
 
 
-@pytest.mark.long
 def test_a_model_whose_all_gathers_are_closed_is_decided_anew():
     results, said = run(scores_around_a_release, auto=LEAN)
     assert max(results) < SIZE / 20 and said.count("takes over the weights of") == 2
@@ -112,6 +112,5 @@ def joins_in_inference_mode(rank):
     return flat(model)
 
 
-@pytest.mark.long
 def test_a_setup_inside_inference_mode_serves_in_training():
     assert f"with {LEAN}" in same(joins_in_inference_mode, auto=LEAN, tolerance=0.01)

@@ -13,12 +13,15 @@ from tersum import _torch_private
 from tersum.torch._attach.lines import rdma
 from unchanged import LEAN, LEFT, TAKEN, Net, batch, run, train, wrapped
 
+pytestmark = pytest.mark.long
+
 
 def trains(rank, kind, steps=11):
     train(wrapped(kind), range(steps))
     multiprocessing.util._run_finalizers(100)
 
 
+@pytest.mark.ci
 def test_a_usual_job_has_ten_lines_at_most_and_forecasts_nothing():
     said = run(trains, "fsdp2", auto=LEAN, hosts="aabb").said
     assert len(re.findall("^tersum:", said, re.M)) <= 10
@@ -36,7 +39,6 @@ def prefers_weights_alone(rank):
     choices.best_of = lambda *_: choices.ONLY_WEIGHTS
 
 
-@pytest.mark.long(but=["fsdp1-its weights'"])
 @pytest.mark.parametrize(("kind", "whose"), [("fsdp1", "its weights'"), ("fsdp2", "its")])
 def test_weights_alone_get_their_line_after_ten_steps(kind, whose):
     said = run(trains, kind, auto=LEAN, before=prefers_weights_alone).said
@@ -97,7 +99,6 @@ def beside_ports(rank, states, interface):
 ACTIVE, DOWN = "4: ACTIVE", "1: DOWN"
 
 
-@pytest.mark.long(but=["states0-eth0-1"])
 @pytest.mark.parametrize(
     ("states", "interface", "count"),
     [([ACTIVE, ACTIVE], "eth0", 1), ([ACTIVE, DOWN], "eth0", 0), ([ACTIVE, ACTIVE], "", 0)],

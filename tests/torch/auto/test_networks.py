@@ -16,7 +16,7 @@ from rank_processes import run_ranks
 from torch.distributed import fsdp
 from unchanged import LEAN, LEFT, TAKEN, Net, run, train, wrapped
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 SLOW, FAST = "eth0", "data"
 UNITS = {"kB": 1e3, "MB": 1e6, "ms": 1e-3, "s": 1}
@@ -93,6 +93,7 @@ def test_it_takes_the_network_that_the_backend_is_told_to_use(kind, backend, var
     assert outcome.results[0][SLOW] < outcome.results[0][FAST] / 10
 
 
+@pytest.mark.ci(only=["variables0-None"])
 @pytest.mark.parametrize(
     ("variables", "before"), [({"TERSUM_INTERFACE": SLOW}, None), ({}, forget_gloos_interface)]
 )
@@ -102,6 +103,7 @@ def test_a_backend_with_a_faster_way_keeps_the_job(variables, before):
     assert f"{LEFT} there is no clear gain" in said and f"Tersum ({SLOW}, " in said
 
 
+@pytest.mark.ci(only=["ab-0"])
 @pytest.mark.parametrize(("hosts", "checkpoints"), [("ab", 0), ("aabb", 10)])
 def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
     outcome = run(job, "fsdp2", 4, checkpoints, auto=LEAN, hosts=hosts, start=two_networks(2, 20))

@@ -13,6 +13,8 @@ import pytest
 from tersum import _output
 from unchanged import LEAN, TAKEN, run, train, wrapped
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import logging, os, runpy, signal, sys
 DEFAULT = signal.SIG_DFL

@@ -27,6 +27,8 @@ from linked_hosts import run_on_hosts
 from rank_processes import collect_until
 from unchanged import LEAN, LEFT, TAKEN, batch, run, train, wrapped
 
+pytestmark = pytest.mark.long
+
 CLONE_NEWNS = 0x20000
 MB = 1_000_000
 
@@ -90,7 +92,6 @@ def evaluates_trains_and_loads(rank, size):
     return before, loaded
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "room", "batches"), [("aab", 4, 3), ("aaaabbbb", 64, 48)])
 def test_the_loaders_of_a_container_get_all_of_its_shared_memory(tmp_path, hosts, room, batches):
     with container(tmp_path, f"{room}m") as before:
@@ -105,7 +106,6 @@ def trains(rank):
     train(wrapped("ddp"))
 
 
-@pytest.mark.long(only=["named"])
 @pytest.mark.parametrize("segments", ["unnamed", "named"])
 def test_a_full_dev_shm_matters_only_if_the_user_puts_segments_there(tmp_path, segments):
     variables = {"UCX_POSIX_USE_PROC_LINK": "n" if segments == "named" else "y"}
@@ -116,7 +116,6 @@ def test_a_full_dev_shm_matters_only_if_the_user_puts_segments_there(tmp_path, s
     assert "firewall" not in said
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("size", ["4k", "1m"])
 def test_shared_memory_that_runs_out_is_named_as_the_cause(tmp_path, size):
     with container(tmp_path, size):
@@ -138,7 +137,7 @@ def opens_files_later(rank, free):
     return total(descriptors()), [one.name for one in threading.enumerate()]
 
 
-@pytest.mark.long(but=["100"])
+@pytest.mark.ci(only=["100"])
 @pytest.mark.parametrize("free", [3, 20, 100, 280])
 def test_a_job_with_few_descriptors_keeps_them_all_and_is_told_why(free):
     ours, plain = (run(opens_files_later, free, auto=auto) for auto in (LEAN, None))
@@ -155,7 +154,6 @@ def runs_out_while_it_connects(rank, free):
         train(model)
 
 
-@pytest.mark.long(but=["12"])
 @pytest.mark.parametrize("free", range(2, 31))
 def test_connections_that_run_out_of_descriptors_name_that_cause(free):
     variables = {"TERSUM_JOIN_TIMEOUT_MS": "3000"}
@@ -177,7 +175,6 @@ def uses_up_descriptors(rank, kind):
         multiprocessing.util._run_finalizers(100)  # the launcher's end
 
 
-@pytest.mark.long(only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_job_that_is_taken_over_goes_on_without_a_free_descriptor(kind):
     said = run(uses_up_descriptors, kind, auto=LEAN, hosts="aabb").said
@@ -203,7 +200,6 @@ def decides_twice(rank, trial_fails):
     return join.call_count
 
 
-@pytest.mark.long(but=["False"])
 @pytest.mark.parametrize("trial_fails", [False, True])
 def test_a_second_decision_uses_the_connections_of_the_first(trial_fails):
     outcome = run(decides_twice, trial_fails, auto=LEAN)
@@ -240,7 +236,6 @@ def on_networks(*call, environment, **options):
     return run_on_hosts(*call, environment={**environment, "TERSUM_EMULATE": ""}, **options)
 
 
-@pytest.mark.long(but=["aabb-1"])
 @pytest.mark.parametrize(
     ("hosts", "threads"), [("ab", 1), ("ab", 8), ("aabb", 1), ("aaaabbbb", 1), ("aaaabbbb", 8)]
 )
@@ -300,7 +295,6 @@ def trains_in_new_groups(rank, count):
     return found
 
 
-@pytest.mark.long
 def test_memory_and_descriptors_are_bounded_over_a_hundred_process_groups():
     outcome = run(trains_in_new_groups, 100, auto=LEAN, timeout=1200)
     assert outcome.said.count(TAKEN) == 100

@@ -12,6 +12,8 @@ from ports import free_port
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 SMALL = {**PATIENT, "TERSUM_COMPRESS_MIN_BYTES": "1024"}
 STEPS = 9
 
@@ -64,7 +66,6 @@ def in_both_ways(rank, ports):
     return [[trained(rank, method, at) for at in (None, port)] for method, port in ports.items()]
 
 
-@pytest.mark.long
 def test_momentum_and_warm_ups_give_the_numbers_of_fixed_members(job):
     ports = {method: free_port() for method in METHODS}
     first, second = job(in_both_ways, ports, hosts="ab", environment=SMALL)

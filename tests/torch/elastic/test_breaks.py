@@ -7,6 +7,8 @@ import tersum.torch as tt
 import torch
 from members import SAMPLES, loss_of, run, sgd, shards, step
 
+pytestmark = pytest.mark.long
+
 
 def until(host, method, last, saved=None):
     """It breaks when it has got a batch too many, and saves afterwards."""
@@ -35,7 +37,6 @@ def resumed_after_a_break(host):
         assert before + after == everything and torch.equal(found, right), method
 
 
-@pytest.mark.long
 def test_a_checkpoint_after_a_break_keeps_the_batch_that_was_not_trained_on(job):
     run(job, resumed_after_a_break, ranks=1)
 

@@ -7,6 +7,8 @@ from ports import free_port
 from test_elastic_torch import PATIENT, loss_of, make, wait_until, weights
 from torch import nn
 
+pytestmark = pytest.mark.long
+
 TWO = {"hosts": "ab", "backend": None, "environment": PATIENT}
 
 
@@ -31,7 +33,6 @@ def compiled(rank, method, ports):
     return results
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_compiled_step_trains_as_an_eager_one(job, method):
     first, second = job(compiled, method, [free_port() for _ in range(3)], **TWO)

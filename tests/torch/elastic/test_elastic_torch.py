@@ -15,7 +15,7 @@ from ports import free_port
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 SAMPLES, BATCH, EPOCHS = 41, 3, 4
 
@@ -160,6 +160,7 @@ def test_replicas_stay_equal_with_compression(job, tmp_path, spec):
     assert loss_with(result) < 0.5 * loss_with(weights(make("cpu")[0]))
 
 
+@pytest.mark.ci(only=["streaming-diloco:steps=4,fragments=2,delay=1,momentum=0.5"])
 @pytest.mark.long(on="gpus", only=["preset:hundredth"])
 @pytest.mark.parametrize(
     "method",
@@ -227,7 +228,6 @@ def paused(rank, folder, method):
     return weights(model), ranks
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("method", ["", "diloco:steps=2"])
 def test_a_rank_that_wakes_joins_anew(job, tmp_path, method):
     environment = {**PATIENT, "TERSUM_HEARTBEAT_TIMEOUT_MS": "4000"}

@@ -18,6 +18,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 EF, RAMP = "topk:ratio=0.25+ef", torch.arange(1.0, 2001)
 
 
@@ -71,7 +73,6 @@ def clipped(host):
     job.close()
 
 
-@pytest.mark.long
 def test_gradients_are_clipped_before_the_average_and_a_last_batch_is_always_sent(job):
     run(job, clipped, ranks=1)
 
@@ -94,7 +95,6 @@ def deviating(host):
         job.close()
 
 
-@pytest.mark.long
 def test_a_member_with_other_data_rates_or_weights_is_put_out(job):
     run(job, deviating, members=3, ranks=1)
 
@@ -129,7 +129,6 @@ def inside_ddp(host):
     return job.rank, job.size, job.member, job.members
 
 
-@pytest.mark.long
 def test_ddp_members_average_parameters_of_any_shape_and_dtype(job):
     assert run(job, inside_ddp) == [(rank, 4, rank // 2, 2) for rank in range(4)]
 
@@ -165,7 +164,6 @@ def with_ever_fewer(host):
             owing(host, members, saved)
 
 
-@pytest.mark.long
 def test_all_that_was_held_back_arrives_after_a_restart_with_any_members(job):
     run(job, with_ever_fewer, members=3, ranks=1)
 
@@ -249,7 +247,6 @@ def resumed_in_a_second_loop(host):
     assert model[0].item() == -1
 
 
-@pytest.mark.long
 def test_each_member_resumes_with_its_own_buffers_and_random_numbers(job):
     run(job, resumed_in_a_second_loop, ranks=1)
 
@@ -285,7 +282,6 @@ def with_losses(host):
     job.close()
 
 
-@pytest.mark.long
 def test_a_checkpoint_says_what_it_loses(job):
     run(job, with_losses, members=1, ranks=1)
 
@@ -317,7 +313,6 @@ def with_workers(host):
     return logs
 
 
-@pytest.mark.long
 def test_workers_take_turns_and_their_random_numbers_depend_only_on_the_batch(job):
     ((one, two),) = run(job, with_workers, members=1, ranks=1)
     assert [sample[:2] for sample in two] == list(enumerate([0, 0, 1, 1, 0, 0]))
@@ -406,7 +401,6 @@ def refused_in_a_batch(host):
         job.state_dict()
 
 
-@pytest.mark.long
 def test_wrong_calls_are_refused_and_a_closed_job_lets_go(job):
     run(job, refused_in_a_job, members=1, ranks=1)
     run(job, refused_in_a_batch, members=1, ranks=1)
@@ -449,6 +443,5 @@ def after_other_calls(host):
         train(*made(lambda one: fully_shard(one, mesh=mesh, ignored_params={one[0].bias})))
 
 
-@pytest.mark.long
 def test_calls_that_the_job_would_lose_and_partly_sharded_models_are_refused(job):
     run(job, after_other_calls, members=1)

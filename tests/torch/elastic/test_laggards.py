@@ -10,7 +10,7 @@ from ports import free_port
 from test_elastic_torch import PATIENT, SAMPLES, loss_of, make, wait_until, weights
 from torch import nn
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 
 def updater(model, optimizer, schedule, clips):
@@ -72,6 +72,7 @@ def run_straggling(job, *arguments):
     return collections.Counter(index for result in results for index in result[2])
 
 
+@pytest.mark.ci(only=["none"])
 @pytest.mark.parametrize("method", ["none", "preset:small", "dgc:ratio=0.05", "diloco:steps=2"])
 def test_steps_go_on_without_a_straggler(job, tmp_path, method):
     assert run_straggling(job, tmp_path, method) == dict.fromkeys(range(SAMPLES), 1)

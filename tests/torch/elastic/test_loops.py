@@ -17,6 +17,8 @@ from members import SAMPLES, Host, loss_of, run, sgd, shards, step
 from tersum._paths import program
 from torch.utils.data import get_worker_info
 
+pytestmark = pytest.mark.long
+
 RATE = 0.002
 RATES = RATE * np.cos(np.arange(10_000) / 10_000)
 
@@ -168,7 +170,6 @@ def loading(host, folder):
     return log
 
 
-@pytest.mark.long
 def test_workers_load_each_sample_once(job, tmp_path):
     environment = {"TERSUM_HEARTBEAT_TIMEOUT_MS": "600000", "TERSUM_STATUS_PORT": "0"}
     log, _ = run(job, loading, tmp_path, ranks=1, may_die=[1], environment=environment)
@@ -231,7 +232,6 @@ except SystemExit:
 """
 
 
-@pytest.mark.long
 def test_sigterm_to_every_process_is_one_request(tmp_path):
     from test_hosts import family
 

@@ -15,7 +15,7 @@ from members import SAMPLES, Host, loss_of, run, sgd, shards, step, weights
 from tersum._elastic.assigner import Assigner
 from torch import nn
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 
 def on_the_cpu():
@@ -57,6 +57,7 @@ def replaced(host, kind, folder):
     return weights(model)
 
 
+@pytest.mark.ci(only=["fsdp"])
 @pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def test_they_train_as_one_process_would_on_the_same_batches(job, tmp_path, kind):
@@ -102,7 +103,6 @@ def with_many_methods(host):
     return results
 
 
-@pytest.mark.long
 def test_members_stay_equal_with_compression(job):
     options = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
     first, *others = run(job, with_many_methods, environment=options)

@@ -19,6 +19,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel
 
+pytestmark = pytest.mark.long
+
 # Large blocks go back to the system when they are freed, so that the peak counts live memory.
 M_MMAP_THRESHOLD, THRESHOLD = -3, 1 << 17
 
@@ -55,7 +57,6 @@ def joins(host):
     return copies, hashes
 
 
-@pytest.mark.long
 def test_each_host_holds_one_copy_of_the_state(job):
     copies, hashes = zip(*run(job, joins))
     assert all(one == hashes[0] for one in hashes)

@@ -14,6 +14,8 @@ from members import SAMPLES, loss_of, run, sgd, shards, step
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
+pytestmark = pytest.mark.long
+
 EF, ROUNDS = "topk:ratio=0.1+ef", "sync diloco:steps=4|qint:bits=4+ef"
 STOP = 9  # in the second pass, and between two rounds
 
@@ -87,7 +89,7 @@ def restarts(host, kind, folder):
     assert torch.equal(training(host, kind, "preset:lean", saved, dropout=0)[0], right)
 
 
-@pytest.mark.long(but=["plain-1"])
+@pytest.mark.ci(only=["plain-1"])
 @pytest.mark.parametrize(("kind", "ranks"), [("plain", 1), ("fsdp", 2), ("ddp", 2)])
 def test_the_same_members_end_with_the_same_bits(job, tmp_path, kind, ranks):
     environment = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
@@ -106,7 +108,6 @@ def inside_a_round(host, kind, folder):
             assert torch.equal(resumed, right), (method, all_ranks)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("kind", "ranks"), [("plain", 1), ("fsdp", 2)])
 def test_a_checkpoint_may_lie_inside_a_delayed_round(job, tmp_path, kind, ranks):
     run(job, inside_a_round, kind, tmp_path, ranks=ranks, environment={"TERSUM_STATUS_PORT": "0"})
@@ -137,7 +138,6 @@ def with_fewer_members(host, method):
     return before, result, after
 
 
-@pytest.mark.long(but=["topk:ratio=0.2+ef21"])
 @pytest.mark.long(on="gpus", only=["topk:ratio=0.2+ef21"])
 @pytest.mark.parametrize(
     "method", ["topk:ratio=0.2+ef21", ROUNDS, "sync local:steps=4,delay=2|qint+ef"]
@@ -184,7 +184,6 @@ def with_local_steps(host, method):
             by_columns(host, method, STOP + 1, own, members=1)
 
 
-@pytest.mark.long(but=["diloco:steps=6"])
 @pytest.mark.parametrize("method", ["diloco:steps=6", "local:steps=8,delay=2"])
 def test_other_members_start_from_the_mean_of_the_saved_ones(job, method):
     run(job, with_local_steps, method, members=3, ranks=1)
@@ -220,7 +219,6 @@ def in_a_folder(host, folder):
     assert torch.equal(found, right) and rest == epochs[1:] == [(1, 1), (2, 2)]
 
 
-@pytest.mark.long
 def test_distributed_checkpoints_take_the_job(job, device, tmp_path):
     if device == "simgpu":
         pytest.skip("the stand-in for NCCL has no gather()")
@@ -322,7 +320,6 @@ def inside_an_accumulation(host):
             assert torch.equal(found[0], right) and found[1] == steps
 
 
-@pytest.mark.long
 def test_a_checkpoint_may_lie_inside_an_accumulation(job):
     run(job, inside_an_accumulation, ranks=1)
 
@@ -356,7 +353,6 @@ def wrong_checkpoints(host):
     job.close()
 
 
-@pytest.mark.long
 def test_checkpoints_that_do_not_fit_are_refused(job):
     run(job, wrong_checkpoints)
 
@@ -387,7 +383,6 @@ def through_the_handle(host):
         assert torch.equal(*ends), method
 
 
-@pytest.mark.long
 def test_the_state_of_compress_and_sync_is_that_of_the_job(job):
     environment = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}
     run(job, through_the_handle, ranks=1, environment=environment)

@@ -21,6 +21,8 @@ from gpu_support import (
 from tersum import _beside
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 SPEC = "preset:lean"
 SMALL_SLICES = {"TERSUM_DEVICE_SLICE_BYTES": "16K", "TERSUM_BUCKET_BYTES": "16K"}
 ONE_QUEUE = {"CUDA_DEVICE_MAX_CONNECTIONS": "1", **SMALL_SLICES}
@@ -98,6 +100,7 @@ def train_in_all_ways(rank):
     return {way: train_out_of_step(rank, way) for way in ways}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("hosts", "environment"),
     [(ONE_HOST, SMALL_SLICES), (ONE_HOST, ONE_QUEUE), (TWO_HOSTS_OF_TWO, ONE_QUEUE)],

@@ -12,6 +12,8 @@ import torch.distributed as dist
 from gpu_support import BOTH_PATHS, loss_of, make_model, require_gpus, train, weights
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 BLOCKING = {"TORCH_NCCL_BLOCKING_WAIT": "1"}
 
 
@@ -60,6 +62,7 @@ def train_until_the_peer_dies(rank, way, folder):
     return "no error", False
 
 
+@pytest.mark.ci(only=["aa"])
 @BOTH_PATHS
 def test_plain_ddp_ends_the_process_before_anything_is_saved(job, hosts, tmp_path):
     require_gpus(hosts)
@@ -71,6 +74,7 @@ def test_plain_ddp_ends_the_process_before_anything_is_saved(job, hosts, tmp_pat
     assert "TORCH_NCCL_BLOCKING_WAIT=1" in message
 
 
+@pytest.mark.ci(only=["ddp-aa"])
 @BOTH_PATHS
 @pytest.mark.parametrize("way", ["ddp", "compress", "overlap", "sync"])
 def test_an_exception_leaves_the_weights_as_they_were(job, hosts, way, tmp_path):

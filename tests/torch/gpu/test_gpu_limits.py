@@ -2,6 +2,7 @@
 
 import importlib
 
+import pytest
 import tersum.torch
 import torch
 import torch.distributed as dist
@@ -17,6 +18,8 @@ from gpu_support import (
     weights,
 )
 from torch.nn.parallel import DistributedDataParallel
+
+pytestmark = pytest.mark.long
 
 LARGE = 3 << 20  # elements: a send of so many waits for its receive
 

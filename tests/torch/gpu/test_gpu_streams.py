@@ -8,6 +8,8 @@ import torch
 import torch.distributed as dist
 from gpu_support import BOTH_PATHS, TWO_HOSTS, has_context, keep_busy, require_gpus
 
+pytestmark = pytest.mark.long(variants=True)
+
 COUNT = 1000
 
 

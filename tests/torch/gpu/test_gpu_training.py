@@ -25,6 +25,8 @@ from gpu_support import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 EXAMPLE = Path(__file__).parents[3] / "examples/torch/char_transformer.py"
 CPU = torch.device("cpu")
 
@@ -78,6 +80,7 @@ WAYS = [
 ]
 
 
+@pytest.mark.ci(only=["ddp-topk*-ab", "fully_shard-qint*-ab", "sync-*-ab"])
 @BOTH_PATHS
 @pytest.mark.parametrize(("way", "spec"), WAYS)
 def test_training_is_that_of_cpus(job, device, hosts, way, spec):
@@ -88,6 +91,7 @@ def test_training_is_that_of_cpus(job, device, hosts, way, spec):
     assert_like_cpu(first, expected, device)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("way", "spec"), [("ddp", None), ("overlap", "qint:bits=8+ef")])
 def test_two_hosts_with_two_gpus_each(job, way, spec):
     """Each host adds first, so sums are rounded and compressed in another order than on CPUs."""
@@ -116,6 +120,7 @@ def resume(rank, way, spec):
     return results
 
 
+@pytest.mark.ci(only=["ddp-sign+ef"])
 @pytest.mark.parametrize(
     ("way", "spec"),
     [("ddp", "sign+ef"), ("overlap", "qint:bits=4+ef"), ("sync", "diloco:steps=2")],
@@ -148,6 +153,7 @@ def train_with_a_call_during_the_exchange(rank):
     return total.erf().cpu().unique().tolist(), weights(model)
 
 
+@pytest.mark.ci
 def test_a_kernel_can_load_while_gradients_are_in_flight(job):
     first, second = job(train_with_a_call_during_the_exchange, hosts=TWO_HOSTS, group_timeout=15)
     assert first[0] == second[0] == [1.0]

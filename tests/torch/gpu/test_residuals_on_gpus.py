@@ -14,6 +14,8 @@ from moved_specs import ENVIRONMENT, JOBS, SHARED, STORED, Given, Training, in_j
 from tersum._exchange import kept
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def _needs_the_ledger_and_the_bits_of_the_cpu(device):
@@ -46,6 +48,7 @@ def goes_on(rank, interface, spec, stored):
         assert torch.equal(found, expected), spec
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("interface", "hosts"), JOBS)
 def test_state_of_specs_that_the_cpu_compressed_in_1_7_0(job, interface, hosts):
     require_gpus(hosts)
@@ -69,6 +72,7 @@ def takes_turns_with_the_cpu(rank):
             assert torch.equal(second.train(range(2, 6)), first.train(range(2, 6))), spec
 
 
+@pytest.mark.ci(only=["aa"])
 @pytest.mark.parametrize("hosts", [ONE_HOST, TWO_HOSTS_OF_TWO])
 def test_a_checkpoint_moves_between_cpu_and_gpu_with_all_its_bits(job, hosts):
     require_gpus(hosts)

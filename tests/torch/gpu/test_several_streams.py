@@ -20,6 +20,8 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 FEEDBACK = "qint:bits=8+ef"
 # The small gradients are compressed, and two of them fill a message, which then leaves at once.
 SMALL_MESSAGES = {
@@ -113,6 +115,7 @@ def compare(rank, entry):
     compare_streams(rank, *ENTRIES[entry], ties=entry == "overlap")
 
 
+@pytest.mark.ci(only=["ddp", "overlap", "fsdp1", "fsdp2"])
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_in_a_process_group(job, entry):
     job(compare, entry, hosts=TWO_HOSTS, environment=SMALL_MESSAGES)
@@ -167,6 +170,7 @@ def compare_horovod(rank, options):
     hvd.shutdown()
 
 
+@pytest.mark.ci(only=["groups"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -212,5 +216,6 @@ def norms_from_another_stream(rank):
     return squares
 
 
+@pytest.mark.ci
 def test_clipping_waits_for_the_streams_that_compute_its_norms(job):
     assert job(norms_from_another_stream, ranks=1, backend=None) == [[4, 16]]

@@ -8,7 +8,10 @@ import pytest
 from branches import SIZE, STEPS, compare_streams
 from gpu_support import TWO_HOSTS, join_beside_nccl
 
-pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
+pytestmark = [
+    pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
+    pytest.mark.long,
+]
 
 FEEDBACK, OVERLAP = "qint:bits=8+ef", {"overlap_comm": True}
 NARROW, TWO_PASSES = {"communication_data_type": "bf16"}, {"gradient_accumulation_steps": 2}
@@ -59,6 +62,7 @@ def failures(request, job, device):
     return {name: text for failures in ranks for name, text in failures.items()}
 
 
+@pytest.mark.ci(only=["2", "3?overlapped"])
 @pytest.mark.parametrize("name", CASES)
 def test_zero(failures, name):
     assert name not in failures, failures[name]

@@ -13,7 +13,7 @@ from tersum.torch import _launcher
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.utils import clip_grad_value_
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 RANDOM = "randomk:ratio=0.05+ef"
 
@@ -42,7 +42,6 @@ def test_a_cleared_pass_of_ddp_has_never_happened(job):
     job(clearing, ["ddp", "views", "unused"])
 
 
-@pytest.mark.long
 def test_a_cleared_pass_of_fsdp_has_never_happened(job):
     job(clearing, ["fsdp2", "fsdp1", "original"])
 
@@ -71,7 +70,6 @@ def optimizers(rank):
     assert torch.equal(got.play("zbsx" * 4 + "zbs"), Run(rank).play("zbs" * 5))
 
 
-@pytest.mark.long
 def test_it_is_undone_with_any_optimizer(job):
     job(optimizers)
 
@@ -195,6 +193,7 @@ def in_parts(rank):
     assert run.weights()[:4096:2].any() and not run.weights()[4096::2].any()
 
 
+@pytest.mark.ci
 def test_only_the_cleared_parameters_lose_their_pass(job):
     job(in_parts)
 
@@ -275,6 +274,7 @@ def disagreeing(rank):
             loop(Run(rank, **options))
 
 
+@pytest.mark.ci
 def test_ranks_that_clear_differently_all_get_an_error(job):
     job(disagreeing)
 
@@ -286,6 +286,7 @@ def launched(rank):
     unequal(Run(rank, spec=None))
 
 
+@pytest.mark.ci
 def test_an_unchanged_script_gets_no_error(job, capfd):
     job(launched, backend="gloo", device="cpu", environment={"TERSUM_COMPRESSOR": TINY})
     assert capfd.readouterr().err.count("goes on without error feedback") == 1

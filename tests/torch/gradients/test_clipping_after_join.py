@@ -10,7 +10,7 @@ from tersum.torch._gradients.clipping import Clipping
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 class Run:

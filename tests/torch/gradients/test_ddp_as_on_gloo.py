@@ -14,7 +14,7 @@ from tersum.torch._gradients.rules import Choice
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def connect(side, model, optimizer, how):
@@ -44,7 +44,6 @@ def convolutions(side, how, options, converts_late):
     return flat(model.parameters())
 
 
-@pytest.mark.long(but=["options0-False-none", "options1-True-overlap"])
 @pytest.mark.everyday(only=["options0-False-none", "options2-False-overlap"])
 @pytest.mark.parametrize("how", ["none", "overlap"])
 @pytest.mark.parametrize(
@@ -91,7 +90,6 @@ def odd_parameters(side, kind, how, options):
     return side.train(model, optimizer, range(5))
 
 
-@pytest.mark.long(but=["none-options0-*"])
 @pytest.mark.everyday(only=["none-options0-sparse"])
 @pytest.mark.parametrize("kind", ["sparse", "complex", "double", "gaps", "empty"])
 @pytest.mark.parametrize(
@@ -121,7 +119,7 @@ def uneven_inputs(side, how, by_initial, batches):
     return flat(model.parameters())
 
 
-@pytest.mark.long(but=["batches0-True-none", "batches1-False-overlap"])
+@pytest.mark.ci(only=["batches0-True-none"])
 @pytest.mark.parametrize("how", ["none", "overlap"])
 @pytest.mark.parametrize("by_initial", [True, False])
 @pytest.mark.parametrize("batches", [(6, 3), (0, 4, 2)])

@@ -13,7 +13,7 @@ from tersum.torch import _launcher
 from tersum.torch._wrappers import is_fsdp1
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 TOPK, LINE = "topk:ratio=0.05+ef", "goes on without error feedback"
 
@@ -105,11 +105,11 @@ def test_ddp_delivers_what_is_owed_with_one_line(job, capfd):
     assert capfd.readouterr().err.count(LINE) == 5
 
 
+@pytest.mark.ci
 def test_fsdp_delivers_what_is_owed(job):
     job(delivering, ["fsdp2", "fsdp1", "original"])
 
 
-@pytest.mark.long
 def test_replicas_of_shards_deliver_what_is_owed(job):
     job(delivering, ["hsdp"], hosts="abcd")
 
@@ -170,6 +170,7 @@ def changing_weights(rank):
     compare(rank, sharpness_in_closure)
 
 
+@pytest.mark.ci
 def test_weights_that_change_without_a_step_are_a_doubt(job):
     job(changing_weights)
 
@@ -310,7 +311,6 @@ def partly_applied(rank):
         compare(rank, in_two_parts("b12" * 4 + "bb1-"), spec, make=None)
 
 
-@pytest.mark.long
 def test_ddp_keeps_the_residuals_if_only_a_part_of_several_passes_is_cleared(job):
     job(partly_applied, hosts="aab")
 
@@ -384,6 +384,7 @@ def resuming_before_the_delivery(rank):
         )
 
 
+@pytest.mark.ci
 def test_a_state_has_what_is_still_owed(job):
     job(resuming_before_the_delivery)
 
@@ -408,6 +409,7 @@ def launched(rank):
         assert (run.weights() - right.weights()).norm() < 0.02 * right.weights().norm()
 
 
+@pytest.mark.ci
 def test_an_unchanged_script_follows_the_same_rule(job, capfd):
     job(launched, backend="gloo", device="cpu", environment={"TERSUM_COMPRESSOR": TOPK})
     assert capfd.readouterr().err.count(LINE) == 2

@@ -11,7 +11,7 @@ from tersum.torch import _groups
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def on_group(rank, members, backend):
@@ -73,7 +73,6 @@ def pause(rank, fails):
         loss.backward()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("backend", ["tersum", "gloo"])
 def test_the_timeout_is_that_of_the_group(job, backend):
     job(pause, False, backend=backend, environment={"TERSUM_TIMEOUT_MS": "1500"})
@@ -109,6 +108,7 @@ def only_sparse(rank):
     tt.load_state_dict(model, tt.state_dict(model, all_ranks=True))
 
 
+@pytest.mark.ci
 def test_sparse_gradients_are_clipped_and_counted(job):
     job(only_sparse)
 

@@ -11,7 +11,7 @@ from small_models import Side
 from tersum._exchange.noise import noise_by_parameter
 from torch import nn
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 class Three(nn.Module):
@@ -48,7 +48,6 @@ def noise_after_steps(rank, kind, rules):
         )
 
 
-@pytest.mark.long(but=["ddp"])
 @pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_one_line_names_the_harmed_layer_and_a_rule_that_mends_it(job, kind):

@@ -17,6 +17,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 PLAIN, SIZE, STEPS = "topk:ratio=0.1+ef", 2048, 6
 
 
@@ -121,6 +123,7 @@ assert not [name for name in sys.modules if name.startswith("tersum.")]
 """
 
 
+@pytest.mark.ci
 def test_rank_0s_checkpoint_loses_nothing_of_the_gradients_sum(capfd):
     run_ranks(resumes_in_any_order, backend="gloo", hosts="aab")
     assert "residuals" not in capfd.readouterr().err
@@ -176,6 +179,7 @@ def all_are_bitwise_identical(rank):
     is_bitwise_identical(rank, "powersgd:rank=1+ef", 0.0, None, "rank 0")
 
 
+@pytest.mark.ci
 def test_a_resumed_run_is_bitwise_identical():
     run_ranks(all_are_bitwise_identical, backend="gloo", hosts="abc")
 
@@ -272,11 +276,11 @@ def shards_save_their_own(rank):
     assert torch.equal(train(*start(saved)), expected)
 
 
+@pytest.mark.ci
 def test_each_rank_of_a_sharded_model_saves_its_own_residuals():
     run_ranks(shards_save_their_own, backend="gloo", hosts="ab")
 
 
-@pytest.mark.long
 def test_plain_pytorch_loads_the_checkpoint(tmp_path):
     saved, _ = run_ranks(saved_by_rank_0, backend="gloo", hosts="ab")
     (path := tmp_path / "saved.pt").write_bytes(saved)

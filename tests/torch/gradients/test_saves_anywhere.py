@@ -19,6 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 
 class Ddp(FrontEnd):
     def __init__(self):
@@ -58,7 +60,7 @@ class Fsdp2(Ddp):
         return torch.stack([one.detach().full_tensor() for one in self.model.parameters()])
 
 
-@pytest.mark.long(but=["Ddp-1"])
+@pytest.mark.ci(only=["Ddp-1"])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 3, 4))])
 @pytest.mark.parametrize("make", [Ddp, Fsdp2])
 def test_saves_at_random_places_change_no_bit_and_lose_no_gradient(make, seed, capfd):
@@ -115,7 +117,6 @@ def saves_between_exchanged_passes(rank, make):
         resumes_with(make, file, loop.owed)
 
 
-@pytest.mark.long(but=["Fsdp2"])
 @pytest.mark.parametrize("make", [Ddp, Fsdp2])
 def test_a_save_after_several_unapplied_passes_has_the_residuals_of_the_last_update(make):
     run_ranks(saves_between_exchanged_passes, make, backend="gloo", hosts="ab")
@@ -294,7 +295,6 @@ def saves_on_a_timer(rank, make):
     assert torch.equal(loop.run(), right) and saved
 
 
-@pytest.mark.long(but=["Ddp"])
 @pytest.mark.parametrize("make", [Ddp, Fsdp2])
 def test_a_thread_that_saves_all_the_time_changes_no_bit(make):
     run_ranks(saves_on_a_timer, make, backend="gloo", hosts="ab")

@@ -23,6 +23,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
 
+pytestmark = pytest.mark.long
+
 SPEC, SIZE, STEPS = "topk:ratio=0.25+ef", 1024, 3
 LAUNCHED = {"TERSUM_COMPRESSOR": SPEC}
 
@@ -118,7 +120,6 @@ def with_and_without_a_scaler(rank, kind):
     return [one.has_all_of(2) for one in (first, Run(kind).load(saved), in_turn, late)]
 
 
-@pytest.mark.long(but=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_run_may_begin_or_cease_to_scale_its_loss(kind):
     assert run(with_and_without_a_scaler, kind) == [[[True, True]] * 4] * 2
@@ -266,7 +267,7 @@ def on_three_ranks(rank, kind, folder):
         )
 
 
-@pytest.mark.long(but=["ddp"])
+@pytest.mark.ci(only=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_distributed_checkpoint_is_whole_and_opens_anywhere(kind, tmp_path, capfd):
     run(through_folders, kind, tmp_path)
@@ -275,7 +276,6 @@ def test_a_distributed_checkpoint_is_whole_and_opens_anywhere(kind, tmp_path, ca
     assert capfd.readouterr().err.count("resumes without the residuals") == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
 def test_a_distributed_checkpoint_of_an_unchanged_script_is_whole(kind, tmp_path):
     run(through_folders, kind, tmp_path, is_attached=True)
@@ -323,7 +323,6 @@ def with_more_rows(rank, kind):
     assert not grown.drained()[1].any()
 
 
-@pytest.mark.long(but=["ddp-False"])
 @pytest.mark.parametrize(("kind", "is_attached"), [("ddp", False), ("ddp", True), ("fsdp2", False)])
 def test_a_larger_layer_loses_only_its_own_residuals_with_a_line(kind, is_attached, capfd):
     run(with_more_rows, kind, is_attached=is_attached)

@@ -13,7 +13,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 # These compressors draw no random numbers, which would depend on the names.
 TOPK = "topk:ratio=0.1+ef"
@@ -69,7 +69,6 @@ def toggled(rank):
             assert torch.equal(got, right), (kind, is_wrapped)
 
 
-@pytest.mark.long
 def test_a_run_resumes_bitwise_identically_with_other_wrappers(job):
     job(toggled, ranks=3, backend="gloo", device="cpu")
 

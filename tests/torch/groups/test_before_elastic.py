@@ -12,6 +12,8 @@ from torch.distributed import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 SECRET = {"TERSUM_SECRET": "of the test"}
 
 
@@ -64,7 +66,6 @@ def refused(_):
         train(model, optimizer)
 
 
-@pytest.mark.long
 def test_calls_that_would_be_lost_are_refused(job):
     job(refused, backend="gloo", environment=SECRET)
 

@@ -12,7 +12,7 @@ from tersum.torch._compressed import (
 )
 from tersum.torch._groups import backend_of
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 COUNT = 200_003  # several payloads and slices, and a short block at the end
 CASES = [

@@ -11,7 +11,7 @@ from tersum.torch._compressed.pipeline import compress_pipeline
 from torch import nn
 from torch.distributed import pipelining
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 WIDTH, MICROBATCHES = 64, 4
 # By name: the stages on each rank.
@@ -85,7 +85,7 @@ def run_schedule(me, name):
     assert compressed.statistics()["sent_bytes"] < 0.55 * counted["dense_bytes"]
 
 
-@pytest.mark.long(but=["GPipe"])
+@pytest.mark.ci(only=["GPipe"])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_schedules_give_plain_bits_with_none_and_stay_close_with_few_bits(job, device, name):
     if device != "cpu" and name not in ("1F1B", "Interleaved1F1B"):
@@ -240,7 +240,6 @@ def count_on_the_link(me, spec):
     return counted, link_bytes() - on_link
 
 
-@pytest.mark.long(but=["qint:bits=4,block=64"])
 @pytest.mark.parametrize("spec", ["qint:bits=4,block=64", "qint:bits=4+lossless"])
 def test_counters_agree_with_the_kernel(device, spec):
     if device != "cpu":

@@ -15,6 +15,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 LEAN, LOCAL = {"COMPRESSOR": "preset:lean"}, {"TORCH_SYNC": "local:steps=2"}
 ALL_CALLS = {**LEAN, "TORCH_ALL_CALLS": "1"}
 NO_GRACE = {"JOIN_TIMEOUT_MS": "300"}  # it also limits connecting, so only for jobs that never do
@@ -79,7 +81,7 @@ def errors_of(job, capfd, kind, *starts, own=None):
     return [output.partition(f"error of rank {rank}: ")[2].split("error of")[0] for rank in ranks]
 
 
-@pytest.mark.long(but=["fsdp2-None-second7-rank 0 started without*"])
+@pytest.mark.ci(only=["fsdp2-None-second7-rank 0 started without*"])
 @pytest.mark.parametrize(
     ("kind", "first", "second", "words"),
     [
@@ -97,7 +99,6 @@ def test_the_launcher_names_what_differs(job, capfd, kind, first, second, words)
     assert words in "".join(errors_of(job, capfd, kind, first, second))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "start"), [("fsdp1", LEAN), ("untrained", {}), ("ddp", LOCAL), ("ddp", ALL_CALLS)]
 )
@@ -125,7 +126,6 @@ def test_all_ranks_of_a_mesh_hear_of_one_misspelling(job, capfd):
     assert all(words in error for error in errors), errors
 
 
-@pytest.mark.long(but=["first0-second0-None"])
 @pytest.mark.parametrize(
     ("first", "second", "own"),
     [
@@ -140,7 +140,6 @@ def test_harmless_differences_train_rightly(job, first, second, own):
     assert sums[0] == sums[1]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("start", [LEAN, ALL_CALLS])
 def test_a_late_start_and_a_slow_rank_are_waited_for(job, start):
     sums = job(train, "ddp", [start, start], None, (6, 6), hosts="ab", backend=None)

@@ -6,6 +6,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 
 def train_in_small_groups(me, backend):
     pair, single = (dist.new_group(ranks, backend=backend) for ranks in ([1, 2], [0]))

@@ -14,6 +14,7 @@ from torch._C import _distributed_c10d as c10d
 pytestmark = [
     pytest.mark.long(on="gpus"),
     pytest.mark.skipif(not hasattr(dist, "_reconfigure"), reason="PyTorch is too old"),
+    pytest.mark.long,
 ]
 
 SHORT = datetime.timedelta(milliseconds=200)
@@ -67,6 +68,7 @@ def tour(rank, folder):
     me.require(sorted(range(3), key=lambda number: ranks[number]))
 
 
+@pytest.mark.ci(only=["None"])
 @pytest.mark.parametrize("hosts", [None, "abb"])
 def test_groups_shrink_grow_split_and_merge(three, hosts):
     three(tour, hosts=hosts)

@@ -6,7 +6,7 @@ import torch.distributed as dist
 from changing_groups import Process
 from torch.distributed.distributed_c10d import SHRINK_ABORT, SHRINK_DEFAULT
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def start(rank, folder, **options):
@@ -37,6 +37,7 @@ def death(rank, folder, victim, flags):
     assert me.gradient(model) == sum(survivors) / 2
 
 
+@pytest.mark.ci(only=["0-1"])
 @pytest.mark.parametrize(("victim", "flags"), [(0, SHRINK_ABORT), (1, SHRINK_DEFAULT)])
 def test_survivors_train_on(job, tmp_path, victim, flags):
     results = job(death, tmp_path, victim, flags, ranks=3, backend=None, may_die=[victim])

@@ -14,6 +14,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+pytestmark = pytest.mark.long
+
 SHORT, LONG = 0.25, 120
 ENTRIES = ["ddp", "fsdp1", "qint", "delta", "sync", "gossip", "demo"]
 
@@ -64,6 +66,7 @@ def lowered(me, entries):
         store.wait([entry])
 
 
+@pytest.mark.ci(only=["gloo-entries0"])
 @pytest.mark.parametrize(("backend", "entries"), [("gloo", ENTRIES), ("tersum", ["sync"])])
 def test_a_lowered_timeout_ends_the_next_step(job, backend, entries):
     job(lowered, entries, hosts="ab", backend=backend)
@@ -102,13 +105,11 @@ def stopped(me):
     step()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("backend", ["gloo", "tersum"])
 def test_heartbeats_follow_so_a_stopped_rank_goes_on(job, backend):
     job(stopped, hosts="ab", backend=backend, group_timeout=5)
 
 
-@pytest.mark.long
 def test_a_heartbeat_timeout_of_the_user_holds_for_a_stopped_rank(job):
     with pytest.raises(AssertionError, match="rank 1 hangs"):
         job(

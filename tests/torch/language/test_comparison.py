@@ -23,6 +23,8 @@ from tersum.compare import (
 )
 from tersum.compare._progress import Bar
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("arguments", "words"),
@@ -44,6 +46,7 @@ def test_options_outside_their_limits_are_refused(arguments, words, capsys):
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_each_seed_trains_each_task_once_with_each_spec_and_dense_first():
     assert [
         tuple(one.values()) for one in trainings(parse("sign none sign --seeds 2".split()))
@@ -61,7 +64,6 @@ def test_each_seed_trains_each_task_once_with_each_spec_and_dense_first():
     assert _job.emulation({"gbit": 0.1}) == {"TERSUM_EMULATE": "100mbit,50us"}
 
 
-@pytest.mark.long
 def test_presets_are_the_default_and_all_adds_each_method_with_the_feedback_that_it_needs():
     dense, *presets = specs_of(parse([]))
     assert dense == "none" and "preset:lean" in presets
@@ -164,7 +166,6 @@ def test_the_learning_rate_rises_for_a_quarter_and_suits_the_method():
     assert [bool(_pace.OWN_PACE.match(one)) for one in methods] == [True] * 3 + [False] * 3
 
 
-@pytest.mark.long
 def test_the_ranks_share_out_the_digits():
     task = _tasks.Digits()
 
@@ -180,7 +181,6 @@ def test_the_ranks_share_out_the_digits():
     assert sorted(i for one in epochs * 2 for i in next(one)[1].tolist()) == list(range(64))
 
 
-@pytest.mark.long
 def test_the_text_model_predicts_the_next_letter_of_unseen_text_from_earlier_ones():
     inputs, targets = text.batch_of(torch.arange(70), 5)
     assert inputs.shape == (5, 64) and torch.equal(targets, inputs + 1)

@@ -27,6 +27,8 @@ from tersum.compare.language._task import Evaluator, to_device
 from tersum.compare.language.text import PARTS, PIECE, Text
 from torch import nn
 
+pytestmark = pytest.mark.long
+
 NAMES = Names(registry())
 SIGN = Method("adamw", "compressor", "sign")
 
@@ -35,7 +37,6 @@ def options_of(arguments):
     return parse([*arguments.split(), "--tasks", "language"])
 
 
-@pytest.mark.long
 def test_the_baselines_come_first_and_the_rates_of_one_method_add_up():
     def requests(arguments):
         found = _command._requests(options_of(arguments), NAMES, 0.5)
@@ -51,7 +52,6 @@ def test_the_baselines_come_first_and_the_rates_of_one_method_add_up():
     assert {spec: NAMES.request(spec).method.kind for spec in kinds} == kinds
 
 
-@pytest.mark.long
 def test_comparable_results_have_the_same_model_data_device_and_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(_command, "_digest_of_task", lambda _: "of equal batches")
     path, found = tmp_path / "own.py", []
@@ -130,7 +130,6 @@ def test_a_batch_keeps_its_structure_on_another_device():
     assert isinstance(moved["b"], tuple) and moved["b"][0].is_meta
 
 
-@pytest.mark.long
 def test_the_loss_is_that_of_the_next_byte_on_sequences_from_all_of_a_split():
     task = Text(text=bytes(range(256)) * (PARTS * PIECE // 256))
     held_out = torch.cat(list(task.held_out("test")))
@@ -213,7 +212,6 @@ def in_one_job(rank, folder):
     return training(rank, folder / "training")
 
 
-@pytest.mark.long
 def test_ranks_resume_from_a_common_step_and_evaluate_their_average(job, tmp_path):
     first, second = job(in_one_job, tmp_path, backend="gloo", group_timeout=30)
     assert len({*first, *second}) == 4  # Each rank has another batch in each step.

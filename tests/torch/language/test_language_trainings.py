@@ -19,6 +19,8 @@ from tersum.compare.language._methods import Method, Training
 from tersum.compare.language._task import load_task
 from tersum.compare.language.text import PARTS, PIECE, Text
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).absolute().parent
 OWN_TASK = str(HERE / "own_task.py")
 OVER_TCP = {"TERSUM_TRANSPORT": "tcp", "TERSUM_SPIN_US": "0"}
@@ -57,7 +59,6 @@ def train_whole_and_stopped(rank, method, folder):
     return untested, resumed, parts
 
 
-@pytest.mark.long
 @pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
 def test_neither_tests_nor_a_stop_change_a_training_or_its_bytes(job, method, tmp_path):
@@ -170,7 +171,6 @@ def compare(folder, *arguments):
     )
 
 
-@pytest.mark.long
 def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
     result = compare(tmp_path, "topkk")
     assert result.returncode == 1
@@ -178,7 +178,6 @@ def test_a_misspelt_method_is_refused_before_anything_trains(tmp_path):
     assert not (tmp_path / "language").exists()
 
 
-@pytest.mark.long
 def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     arguments = "muon/preset:hundredth@0.001,0.01", "demo/k=-1", "--model", OWN_TASK
     result = compare(tmp_path, *arguments)
@@ -198,7 +197,6 @@ def test_the_command_trains_a_users_task_and_keeps_what_has_ended(tmp_path):
     assert (folder / "runs.jsonl").read_text() == kept
 
 
-@pytest.mark.long
 def test_a_file_that_is_no_task_is_refused(tmp_path):
     (tmp_path / "task.py").write_text("def model(): pass\ndef loss(model, batch): pass")
     result = compare(tmp_path, "--model", tmp_path / "task.py")
@@ -206,7 +204,6 @@ def test_a_file_that_is_no_task_is_refused(tmp_path):
     assert "must define batch(generator) and held_out(split)" in result.stderr
 
 
-@pytest.mark.long
 def test_the_example_trains_in_six_ways(tmp_path):
     example = HERE.parents[2] / "examples/torch/language_model.py"
     command = [program("tersum-run"), "-n", "2", "--no-prefix", "--", sys.executable, "-B", example]

@@ -14,6 +14,8 @@ from ports import free_port
 from rank_processes import run_ranks
 from tersum._paths import program
 
+pytestmark = pytest.mark.long
+
 LOOP = PROGRAMS / "loop.py"
 SMALL = {"TERSUM_COMPRESSOR": "preset:small"}
 
@@ -25,7 +27,6 @@ def run(*command):
     return done.stderr
 
 
-@pytest.mark.long
 def test_torchrun_and_tersum_run_compress_alike(tmp_path):
     expected = launch(LOOP, tmp_path, compressor="preset:small").hashes
     torchrun = sys.executable, "-m", "torch.distributed.run", f"--master_port={free_port()}"
@@ -49,7 +50,7 @@ atexit.register(save)
 """
 
 
-@pytest.mark.long(but=["words0"])
+@pytest.mark.ci(only=["words0"])
 @pytest.mark.parametrize("words", [["script.py"], ["-m", "script"], ["folder"]])
 def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
@@ -60,7 +61,6 @@ def test_a_program_stays_the_main_module_and_gets_its_local_rank(tmp_path, monke
     assert expected in run(sys.executable, "-m", "tersum.torch", "--local_rank=1", *words, "-x")
 
 
-@pytest.mark.long
 def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     metrics = tmp_path / "metrics"
     launch(LOOP, tmp_path, compressor="preset:small", metrics=str(metrics))
@@ -68,7 +68,6 @@ def test_checkpoints_do_not_write_over_the_metrics_of_the_gradients(tmp_path):
     assert file.name == "tersum-default-rank-0.prom"
 
 
-@pytest.mark.long
 def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
     """With its patience, it would wait until rank 0's barrier has timed out."""
     code = (
@@ -110,7 +109,6 @@ def _train(rank, how):
     return said, next(model.parameters()).detach()
 
 
-@pytest.mark.long
 def test_a_compressor_that_nothing_uses_gets_one_warning():
     (first, _), (second, _) = run_ranks(_train, "plain", environment=SMALL)
     assert len(first) == 1

@@ -8,7 +8,7 @@ from launching import launch, reported_bytes
 from places import PROGRAMS
 from tersum.torch._launcher import backends
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 LOOP = PROGRAMS / "loop.py"
 SMALL, DILOCO = "preset:small", "diloco:steps=3"
@@ -52,6 +52,7 @@ def test_all_calls_are_handed_over_from_each_backend_for_nccl_and_from_no_other(
     assert list(filter(backends._is_replaced, ours + others)) == ours
 
 
+@pytest.mark.ci
 def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
     def per_step(**how):
         runs = [launch(LOOP, tmp_path, "--steps", n, on_hosts=True, **how) for n in (2, 12)]
@@ -62,6 +63,7 @@ def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
     assert reported_bytes(output) / 12 == pytest.approx(small, rel=0.05)
 
 
+@pytest.mark.ci(only=["preset:small-words0"])
 @pytest.mark.long(on="gpus")
 @pytest.mark.parametrize(
     ("compressor", "words"),
@@ -87,13 +89,13 @@ def test_a_checkpoint_after_the_others_have_ended_is_whole(loop):
     assert loop("--resume", 5, compressor=SMALL).hashes == whole.hashes
 
 
+@pytest.mark.ci
 @pytest.mark.long(on="gpus")
 def test_overlap_changes_no_bit(loop):
     whole = loop("--save", 4, compressor=SMALL, torch_overlap="1")
     assert loop("--resume", 4, compressor=SMALL).hashes == whole.hashes
 
 
-@pytest.mark.long
 def test_checkpoints_serve_with_and_without_the_launcher(tmp_path):
     launch(LOOP, tmp_path, "--save", 4, compressor=SMALL)
     assert len(torch.load(tmp_path / "4-0.pt")["optimizer"]["tersum"]["0"]) == 2
@@ -114,7 +116,6 @@ def test_a_state_has_the_residuals_of_its_optimizers_tensors(tmp_path, habit):
     assert "this checkpoint lacks" not in output
 
 
-@pytest.mark.long
 def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     words = "--steps", 24, "--spike", 4
     dense = launch(LOOP, tmp_path, *words, plain=True).first["loss"]
@@ -122,7 +123,6 @@ def test_a_clipped_spike_does_not_come_back_through_error_feedback(tmp_path):
     assert coarse == pytest.approx(dense, rel=0.05)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("words", [[], ["--sharded", "fully_shard"]])
 def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words):
     """Top-k delivers bursts that are longer than the limit. The gradients are shorter."""
@@ -133,6 +133,7 @@ def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words
     assert clipped["loss"] == pytest.approx(free["loss"], rel=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.long(on="gpus")
 def test_a_variable_chooses_sync(loop):
     whole = loop("--each-rank", "--save", 4, "--steps", 9, torch_sync=DILOCO)
@@ -142,7 +143,6 @@ def test_a_variable_chooses_sync(loop):
     assert resumed.hashes == whole.hashes
 
 
-@pytest.mark.long
 @pytest.mark.long(on="gpus")
 @pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
 def test_the_presets_of_sync_work_with_muon(loop, preset):
@@ -159,6 +159,7 @@ def test_sync_says_when_only_one_rank_has_saved(tmp_path):
     assert len(set(resumed.hashes)) == 1
 
 
+@pytest.mark.ci(only=["fully_shard"])
 @pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
 def test_sharded_models_are_taken_over(tmp_path, kind):
     gloo = launch(LOOP, tmp_path, "--sharded", kind, plain=True)
@@ -188,7 +189,6 @@ def test_a_wrong_variable_is_refused(tmp_path, variables, words):
         launch(LOOP, tmp_path, **variables)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
 def test_the_last_line_suggests_delta_which_changes_no_bit(tmp_path, kind):
     run = functools.partial(launch, LOOP, tmp_path, "--sharded", kind, compressor=SMALL)

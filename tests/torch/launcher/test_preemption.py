@@ -17,12 +17,13 @@ from preemption import Job, check
 from rank_processes import run_ranks
 from tersum.torch import _interruptions
 
-pytestmark = pytest.mark.long(variants=True)
+pytestmark = pytest.mark.long
 
 HINDERED = preemption.PROGRAM.with_name("hindered.py")
 LEAN = "preset:lean"
 
 
+@pytest.mark.ci(only=["loading-"])
 @pytest.mark.parametrize(
     ("job", "has_residuals"),
     [
@@ -43,7 +44,6 @@ def test_a_handler_saves_and_exits_and_the_job_resumes(tmp_path, job, has_residu
     assert has_residuals in (found, None)
 
 
-@pytest.mark.long
 def test_some_moments_inside_our_hooks(tmp_path_factory):
     for job, fraction in preemption.moments(Job(), 2, seed=1):
         job = dataclasses.replace(job, trigger="our lines", unloads=False)
@@ -55,7 +55,6 @@ def test_a_handler_runs_while_the_ranks_connect(tmp_path):
     assert is_good, said
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "setup",
     [
@@ -72,14 +71,12 @@ def test_all_entries_keep_their_state_between_steps(tmp_path, setup):
     assert check(job, tmp_path).has_residuals
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("entry", ["direct", "launcher"])
 def test_ranks_of_sync_save_in_different_steps(tmp_path, entry):
     job = Job(sync="diloco:steps=2", entry=entry, trigger="apart", reaches="itself")
     assert check(job, tmp_path).has_residuals
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "setup",
     [
@@ -110,7 +107,6 @@ def test_a_save_gives_up_on_a_silent_rank_and_the_next_one_is_whole(tmp_path):
     assert ranks_in(torch.load(tmp_path / "with.pt")) == [0, 1]
 
 
-@pytest.mark.long
 def test_a_slow_link_may_take_longer_than_a_silent_rank(tmp_path):
     """A megabyte of residuals needs 8 s, and the program gives a silent rank 3 s."""
     link = {"transport": "tcp", "rate_limit": "1mbit"}

@@ -19,6 +19,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parallel.distributed import _MixedPrecision
 
+pytestmark = pytest.mark.long
+
 LEAN = {"TERSUM_COMPRESSOR": "preset:lean"}
 DELTA = {**LEAN, "TERSUM_TORCH_WEIGHTS": "delta"}
 MODEL_BYTES = 2 * 4 * (128 * 128 + 128)
@@ -72,7 +74,7 @@ def distil(rank, kind):
     return [tt.statistics(one) for one in (student, teacher, reward)]
 
 
-@pytest.mark.long(but=["fsdp2"])
+@pytest.mark.ci(only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp2", "fsdp1"])
 def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
     for variables in LEAN, DELTA:

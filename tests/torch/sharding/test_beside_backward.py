@@ -12,7 +12,7 @@ from small_models import sgd
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long(variants=True)]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 MESHES = pytest.mark.parametrize("shape", [(2,), (2, 1)])
 
@@ -54,6 +54,7 @@ def one_rank_lags(rank, shape):
     assert model.second.weight.grad.to_local().any()
 
 
+@pytest.mark.ci(only=["shape0"])
 @MESHES
 def test_the_backward_pass_does_not_wait_for_the_last_module(job, shape):
     job(one_rank_lags, shape, group_timeout=20)
@@ -121,6 +122,7 @@ def peer_dies(rank, shape):
     assert all(torch.equal(one.cpu(), old) for one, old in zip(shards, before))
 
 
+@pytest.mark.ci(only=["shape0"])
 @MESHES
 def test_backward_raises_when_a_rank_has_died(job, shape):
     job(peer_dies, shape, hosts="ab", may_die=(1,))

@@ -11,6 +11,8 @@ from rank_processes import run_ranks
 from tersum.torch._gradients.shards.flight import Flight
 from torch.distributed.fsdp import fully_shard
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.long(on="gpus")
 def test_a_small_module_after_a_large_one_frees_the_large_gradient():

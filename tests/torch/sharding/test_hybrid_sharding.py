@@ -11,7 +11,7 @@ from tersum.torch import _private_fsdp
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 
-pytestmark = [pytest.mark.long(variants=True), pytest.mark.long(on="gpus")]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 HABITS = {
     "plain": {},
@@ -96,6 +96,7 @@ def delivers_all(rank, shape):
     return tt.statistics(model)
 
 
+@pytest.mark.ci(only=["shape0-ab"])
 @pytest.mark.parametrize(("shape", "hosts"), [((2, 1), "ab"), ((2, 2), "aabb"), ((2, 2), "abcd")])
 def test_error_feedback_delivers_all_that_it_has_held_back(job, shape, hosts):
     counters = job(delivers_all, shape, hosts=hosts)[0]

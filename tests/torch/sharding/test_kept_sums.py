@@ -17,6 +17,8 @@ from tersum.torch._gradients.pieces import Piece
 from tersum.torch._groups import backend_of
 from torch import nn
 
+pytestmark = pytest.mark.long
+
 
 def test_the_option_has_one_spelling_and_overrides_its_variable(monkeypatch):
     monkeypatch.setenv("TERSUM_TORCH_ACCUMULATION", "local: share=gpu")
@@ -126,7 +128,6 @@ def sums_inside_hosts(me):
     sums.close()
 
 
-@pytest.mark.long
 def test_a_host_keeps_the_sums_of_the_modules_that_fit_its_budget(job, capfd):
     job(sums_inside_hosts, hosts="aab", device="cpu", environment={"TERSUM_DELTA_BYTES": "456"})
     said = capfd.readouterr().err
@@ -181,7 +182,6 @@ def votes(me):
     steps.close()
 
 
-@pytest.mark.long
 def test_the_ranks_agree_on_which_gradients_were_thrown_away(job):
     job(votes, device="cpu")
 

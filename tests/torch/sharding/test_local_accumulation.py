@@ -17,7 +17,7 @@ from torch.distributed import fsdp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = [pytest.mark.long(variants=True), pytest.mark.long(on="gpus")]
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 STEP = "early early early last step "
 LEAN, SMALL = "preset:lean", "qint:bits=4+ef"
@@ -48,8 +48,8 @@ def gives_the_plain_gradients(me, kind):
             close(ours, plain, name)
 
 
+@pytest.mark.ci(only=["fsdp2-ab", "fsdp1 flat-ab"])
 @pytest.mark.everyday(only=["fsdp2-ab"])
-@pytest.mark.long(but=["fsdp2-ab", "fsdp1 flat-ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aba"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_gradients_are_those_of_plain_fsdp(job, kind, hosts):
@@ -78,7 +78,6 @@ def other_models(me, kind):
     close(Program(me, kind, dtype=torch.bfloat16).run(words), plain, "bf16", tolerance=5e-3)
 
 
-@pytest.mark.long(but=["fsdp2-local:share=gpu"])
 @pytest.mark.ci(on="gpus", only=["fsdp2-local", "fsdp1-local"])
 @pytest.mark.parametrize("place", ["local", "local:share=gpu"])
 @pytest.mark.parametrize("kind", KINDS[:2])
@@ -100,7 +99,6 @@ def throws_away(me, kind):
         close(Program(me, kind, net=with_frozen_layers()).run(words), plain, "frozen")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_zero_grad_between_micro_batches(job, kind):
     job(throws_away, kind, hosts="aabb")
@@ -139,6 +137,7 @@ def refuses_incomplete_gradients(me, kind):
             ours.run("last")
 
 
+@pytest.mark.ci(only=["fsdp2"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_incomplete_gradients_are_refused(job, kind):
     job(refuses_incomplete_gradients, kind, hosts="aab")
@@ -235,7 +234,6 @@ def resumes(me, kind):
         assert 0 < (first.weights() - plain.weights()).norm() < 0.3 * moved.norm()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_lossy_run_resumes_bitwise(job, kind):
     job(resumes, kind, hosts="aabb", environment=SMALL_GRADIENTS_TOO)
@@ -258,7 +256,7 @@ def bytes_of_a_step(me):
         assert 100_000 < sent[1] <= 1.1 * sent[0], (kind, sent)
 
 
-@pytest.mark.long(but=["ab"])
+@pytest.mark.ci(only=["ab"])
 @pytest.mark.parametrize("hosts", ["ab", "aabb", "aabbcc"])
 def test_four_micro_batches_send_the_bytes_of_one(device, hosts):
     if device != "cpu":
@@ -275,6 +273,7 @@ def counts_only_what_fsdp_would_send(me, kind):
         assert dense_bytes(sign, "local") == pytest.approx(dense_bytes(sign, "none"), abs=2)
 
 
+@pytest.mark.ci(only=["fsdp2"])
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_no_counter_flatters(job, kind):
     job(counts_only_what_fsdp_would_send, kind, hosts="aabb")
@@ -305,7 +304,6 @@ def unfreezes(me, kind):
     close(*programs, "unfrozen")
 
 
-@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_modules_that_are_unfrozen_later_cross_in_every_pass(job, capfd, kind):
     job(unfreezes, kind, hosts="aab")
@@ -398,7 +396,6 @@ def has_nothing_to_keep(me, kind):
     reducer.close()
 
 
-@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_frozen_model_that_gradients_pass_through(job, kind):
     job(has_nothing_to_keep, kind, hosts="aab")

@@ -20,7 +20,7 @@ from torch.distributed.tensor.parallel import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 LEAN, SMALL = "preset:lean", "preset:small"
 WIDTH = 64
@@ -123,6 +123,7 @@ def tensor_parallel(rank):
     train_block("fsdp", LEAN, weights="qint:bits=8")
 
 
+@pytest.mark.ci
 def test_replicas_stay_equal_beside_tensor_parallelism(job):
     variables = {"TERSUM_COMPRESSOR": LEAN}
     job(tensor_parallel, hosts="aabb", backend="gloo", device="cpu", environment=variables)
@@ -167,7 +168,6 @@ def test_an_overflow_in_one_group_changes_no_replica_with_error_feedback(job):
     job(overflow_beside_equal_parts, hosts="aabb", backend="gloo", device="cpu")
 
 
-@pytest.mark.long
 def test_uneven_splits_overflows_and_splits_by_hand_change_no_replica(job):
     variables = {"TERSUM_SLICE_BYTES": "8KiB"}
     job(other_sizes, hosts="aabb", backend="gloo", device="cpu", environment=variables)

@@ -9,7 +9,7 @@ from meshes import Net, flat, loss_of, mesh_of, shard, train
 from small_models import pickled, sgd
 from torch.distributed.fsdp import fully_shard
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 DILOCO = "diloco:steps=2"
 
@@ -45,6 +45,7 @@ def as_whole(rank, method, ways):
     return results[0][0]
 
 
+@pytest.mark.ci
 def test_the_results_are_those_of_whole_replicas(job):
     ways = ["shards", "mesh", "mesh and group", "sums", "compress first", "compress later"]
     first, _, second, _ = job(as_whole, DILOCO, ways, hosts="aabb")

@@ -13,7 +13,7 @@ import torch
 from sync_support import assert_all_close, flat, loss_of, mlp, rand, sgd, without_local_rank
 from torch import nn
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 SETTINGS = {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.1}
 ENTRIES = ["sync bsp", "servers", "horovod", "horovod spec"]
@@ -80,7 +80,6 @@ def changing(rank, entry, sparse):
     return flat(model)
 
 
-@pytest.mark.long(but=["sync bsp"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):
@@ -88,7 +87,6 @@ def test_frozen_unfrozen_added_unused_and_loaded_parameters(job, entry):
     assert_all_close(job(changing, entry, False, backend=backend), changing(None, "alone", False))
 
 
-@pytest.mark.long(but=["sync bsp"])
 @pytest.mark.parametrize("entry", [*ENTRIES, "sync local"])
 def test_a_sparse_embedding_beside_them(job, entry):
     backend = "tersum" if "sync" in entry else None
@@ -120,6 +118,7 @@ def served_adam(rank):
     return flat(model)
 
 
+@pytest.mark.ci
 def test_servers_with_a_closure_and_clamped_weights(job):
     assert_all_close(job(served_adam, backend=None), served_adam(None))
 
@@ -190,7 +189,6 @@ def sgd_of_ones(rank, case):
     return flat(model)
 
 
-@pytest.mark.long(but=["plain"])
 @pytest.mark.parametrize(
     "case", ["plain", "accumulation", "OneCycleLR", "new optimizer", "clipping"]
 )

@@ -13,7 +13,7 @@ from demo_support import Model, Reference, drawn_gradient, train, weights
 from tersum.torch._checkpoints import carrier
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 SETTINGS = [
     {"k": 32, "beta": 0.999, "alpha": 1.0, "update": "sign", "average": "senders"},
@@ -34,7 +34,6 @@ def step_by_drawn_gradients(rank, settings):
     return {name: value.cpu() for name, value in model.state_dict().items()}
 
 
-@pytest.mark.long(but=["settings0"])
 @pytest.mark.everyday
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_all_ranks_have_the_weights_of_the_reference(job, settings):
@@ -127,6 +126,7 @@ def resume(rank, folder):
         assert resumed.state[again.scale]["step"] == 6
 
 
+@pytest.mark.ci
 def test_it_resumes_bit_for_bit(job, device, tmp_path):
     if device == "cpu" or torch.accelerator.device_count() < 2:
         job(resume, tmp_path)

@@ -13,7 +13,7 @@ from demo_support import Model, batch, train, weights
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 
 def make(rank, **options):

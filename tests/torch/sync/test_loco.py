@@ -13,7 +13,7 @@ from tersum._model_sync import ModelSync
 from tersum._tensors import array_of
 from tersum.torch._groups import backend_of
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 SMALL = ("0.bias", "2.bias", "4.weight", "4.bias")  # below 4096 bytes
 HALVES = (("0.",), ("2.", "4."))
@@ -72,6 +72,7 @@ def resumes(rank):
         assert torch.equal(train(model, optimizer, rank.rank, range(6, 13)), expected), method
 
 
+@pytest.mark.ci
 def test_a_run_resumes_bit_for_bit_within_a_round(job):
     job(resumes)
 

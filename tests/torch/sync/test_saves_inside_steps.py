@@ -10,6 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+pytestmark = pytest.mark.long
+
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}
 RAMP = torch.arange(1.0, 257)
 INTERRUPTED, END = 4, 12
@@ -93,7 +95,6 @@ def sync_at_any_line(rank, method):
         torch.testing.assert_close(run.weights(), right)
 
 
-@pytest.mark.long(but=["muloco:steps=2|topk:ratio=0.25+ef"])
 @pytest.mark.parametrize(
     "method", ["muloco:steps=2|topk:ratio=0.25+ef", "muloco:steps=2,delay=2|topk:ratio=0.25+ef"]
 )

@@ -12,6 +12,8 @@ import torch
 from tersum._paths import program
 from torch import nn
 
+pytestmark = pytest.mark.long
+
 SECRET = {"TERSUM_SECRET": "of this test"}
 OPTIMIZERS = {
     "sgd:lr=0.1,momentum=0.5,decay=0.3": lambda p: torch.optim.SGD(p, 0.1, 0.5, weight_decay=0.3),
@@ -71,6 +73,7 @@ def one_step(_, first):
     return model[0][0].item()
 
 
+@pytest.mark.ci
 def test_a_finished_job_goes_on_only_from_its_last_weights(job, tmp_path):
     def run(first):
         with server("--state", tmp_path / "state") as variables:

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from sync_support import Pair, assert_all_close, flat, loss_of, mlp, sgd, train
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 ALL_SIZES = {"TERSUM_COMPRESS_MIN_BYTES": "1"}
 END = 16

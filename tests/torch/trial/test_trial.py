@@ -105,7 +105,7 @@ def sharded_job(folder, device, fault):
 
 @pytest.mark.everyday(only=["scale"])
 @pytest.mark.long(but=["scale"])
-@pytest.mark.ci(on="gpus")
+@pytest.mark.ci(on="gpus", only=["sum", "weight", "error"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, device, fault):
     if device == "cuda":

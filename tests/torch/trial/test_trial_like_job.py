@@ -15,6 +15,8 @@ from tersum.torch._gradients.exchange import Exchange
 from tersum.torch._weights.delta import Deltas
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+pytestmark = pytest.mark.long
+
 LEAN, WIDTH, MIB = "preset:lean", 512, 1 << 20
 LAYER = 2 * WIDTH**2
 
@@ -65,7 +67,6 @@ def trial_and_job(rank):
 
 
 @pytest.mark.long(on="gpus")
-@pytest.mark.ci(on="gpus", only=["ab-24576", "aabb-1024"])
 @pytest.mark.parametrize(("hosts", "mib"), [("ab", 24576), ("aabb", 24576), ("aabb", 1024)])
 def test_rounds_slices_and_calls_are_those_of_the_job(device, hosts, mib):
     if device != "simgpu":

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.distributed import fsdp
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-pytestmark = pytest.mark.long(on="gpus")
+pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
 WIDTH, ALL = 37, (0, 1, 2, 3)
 LAYER_BYTES = 2 * WIDTH * (WIDTH + 1)
@@ -263,6 +263,7 @@ def wrong_guesses(rank: Any) -> None:
             assert all(ours <= theirs for ours, theirs in zip(memory, dense_memory)), kind
 
 
+@pytest.mark.ci
 def test_wrong_guesses_change_no_bit_and_leave_nothing_behind(job: Any) -> None:
     job(wrong_guesses, hosts="ab")
 
@@ -360,7 +361,6 @@ def one_rank_gathers_by_hand(rank: Any) -> None:
         assert last == events, early
 
 
-@pytest.mark.long
 def test_one_rank_may_unshard_what_the_others_leave_to_fsdp(job: Any) -> None:
     job(one_rank_gathers_by_hand, hosts="aab")
 
@@ -409,6 +409,7 @@ def other_modules(rank: Any) -> None:
                 job.run((0, layers[rank.rank]))
 
 
+@pytest.mark.ci
 def test_ranks_that_run_different_modules_all_get_an_error(job: Any) -> None:
     job(other_modules, hosts="ab", group_timeout=40)
 

@@ -9,13 +9,13 @@ import pytest
 from engines import ENVIRONMENT
 from rank_processes import run_ranks
 
-_NEEDS = {"jax": "optax", "zero0": "deepspeed", "zero2": "deepspeed", "zero3": "deepspeed"}
+_NEEDS = {"jax": "optax", "zero2": "deepspeed", "zero3": "deepspeed"}
 
 
 def _rank(me, function, front_end, cases):
     local_size = me.size // 2  # Every job has two hosts.
     os.environ.update(LOCAL_RANK=str(me.rank % local_size), LOCAL_WORLD_SIZE=str(local_size))
-    module = importlib.import_module("jax_loops" if front_end == "jax" else "torch_loops")
+    module = importlib.import_module("jax_front_end" if front_end == "jax" else "torch_front_ends")
     return getattr(module, function)(me, front_end, cases)
 
 
@@ -37,7 +37,7 @@ def _job(function, front_end, cases, hosts, auto):
 def results_of(request, function, case_of, hosts="ab"):
     """Returns by rank the results of a job that has this test's case, and others of the session.
 
-    function: the name of the ranks' function in torch_loops.py or jax_loops.py.
+    function: the name of the ranks' function in torch_front_ends.py or jax_front_end.py.
     case_of: returns the case for the parameters of a test.
     """
     own = request.node.callspec.params

@@ -1,13 +1,14 @@
 """Every front end tells the library the rows of its matrices, and the names of its parameters."""
 
 import pytest
-from loop_jobs import results_of
+from front_end_jobs import results_of
 
 FRONT_ENDS = "ddp", "fsdp2", "fsdp1", "zero2", "zero3", "horovod", "jax"
 # The most noise in an element, beside its own size. Without the scales it is a half with 4 bits.
 MOST_DROWNED = {"preset:lean": 0.02, "preset:small": 0.04, "preset:safe": 0.001}
 
 
+@pytest.mark.long(but=["*-preset:lean"])
 @pytest.mark.parametrize("spec", MOST_DROWNED)
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_no_element_drowns_beside_an_outlier(request, front_end, spec):

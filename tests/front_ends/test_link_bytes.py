@@ -4,16 +4,15 @@ horovod/keras_jobs counts the same for Keras and TensorFlow's tapes.
 """
 
 import pytest
-from loop_jobs import results_of
-from loop_suite import HOSTS, KINDS, all_specs, assert_one_copy, has_momentum
+from front_end_jobs import results_of
+from gradient_checks import HOSTS, KINDS, all_specs, assert_one_copy, has_momentum
 
 REPLICATED, SHARDED = ("ddp", "auto", "horovod", "jax"), ("fsdp2", "fsdp1", "zero2")
 SPECS = all_specs()
 CASES = [(front_end, spec) for front_end in REPLICATED for spec in SPECS]
 CASES += [(front_end, spec) for front_end in SHARDED for spec in SPECS if not has_momentum(spec)]
 CASES.remove(("auto", "none"))  # That leaves DDP alone.
-IN_CI = [f"ddp-{spec}" for spec in KINDS]
-IN_CI += [f"{front_end}-{KINDS[2]}" for front_end in ("fsdp2", "auto", "horovod", "jax")]
+IN_CI = [f"ddp-{KINDS[0]}", f"ddp-{KINDS[2]}", f"horovod-{KINDS[2]}"]
 
 
 @pytest.mark.long(but=IN_CI)
