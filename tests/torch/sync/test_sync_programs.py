@@ -17,10 +17,76 @@ from sync_support import (
     rand,
     sgd,
     train,
+    two_optimizers,
 )
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Like Accelerate's."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    param_groups = property(lambda self: self.optimizer.param_groups)
+
+    def step(self, closure=None):
+        return self.optimizer.step(closure)
+
+
+def with_two_optimizers(rank, method):
+    results = []
+    for calls in [0], [1], [0, 1], ["list"]:
+        model = mlp(rank.device, seed=rank.rank)
+        both = two_optimizers(model)
+        wrapped = [Wrapper(optimizer) for optimizer in both]
+        for call in calls:
+            tt.sync(model, wrapped if call == "list" else both[call], method)
+        results.append(train(model, wrapped, rank.rank, range(8)))
+    return results
+
+
+@pytest.mark.ci(only=["bsp"])
+@pytest.mark.parametrize("method", ["bsp", "local:steps=1", "local:steps=4", "diloco:steps=4"])
+def test_two_optimizers_whichever_sync_is_given(job, method):
+    pair = Pair(mlp(), two_optimizers)
+    if method == "bsp":
+        pair.steps_together(range(8))
+    elif method == "local:steps=1":
+        for step in range(8):
+            pair.local_steps([step])
+            pair.average()
+    else:
+        pair.rounds(0, 8, diloco="diloco" in method)
+    for results in zip(*job(with_two_optimizers, method)):
+        assert_all_close(results, flat(pair.models[0]))
+
+
+class Nested(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+def with_a_new_optimizer(rank):
+    model = mlp(rank.device)
+    sgd(model)  # PyTorch now runs hooks in SGD.step(), too
+    optimizer = Nested(model.parameters(), lr=0.1)
+    sync = tt.sync(model, optimizer, "local:steps=4")
+    train(model, optimizer, rank.rank, range(3))
+    weights = train(model, sgd(model), rank.rank, range(3, 8))
+    assert sync.statistics()["steps"] == 8
+    sync.average()
+    sync.close()
+    if rank.rank == 0:  # it goes on alone, and nothing hangs
+        train(model, sgd(model), 0, range(8))
+    return weights
+
+
+def test_a_new_optimizer_takes_the_place_of_the_old_one(job):
+    assert_all_close(job(with_a_new_optimizer), Pair(mlp()).rounds(0, 8))
 
 
 def updated_by_hand(rank):
@@ -58,6 +124,21 @@ def growing(rank, method):
     weights = flat(model)
     sync.average()
     return weights, flat(model)
+
+
+@pytest.mark.parametrize("method", ["local:steps=4", "diloco:steps=4"])
+def test_unfrozen_and_added_parameters_join_the_next_round(job, method):
+    model = mlp()
+    model[0].requires_grad_(False)
+    pair, diloco = Pair(model), "diloco" in method
+    pair.rounds(0, 4, diloco)
+    pair.local_steps([4, 5])
+    for model, (optimizer,) in zip(pair.models, pair.optimizers):
+        grow(model, optimizer)
+    pair.common.update({f"5.{n}": p.detach().clone() for n, p in model[5].named_parameters()})
+    pair.local_steps([6, 7])
+    pair.average(diloco)
+    assert_all_close([weights for weights, _ in job(growing, method)], pair.rounds(8, 12, diloco))
 
 
 @pytest.mark.parametrize(
@@ -217,6 +298,30 @@ def test_a_rank_with_fewer_steps_follows_in_average(job, method):
         pair.local_steps(range(9, 12))
         pair.average()
     assert_all_close(job(uneven, method, group_timeout=30), flat(pair.models[0]))
+
+
+def in_ddp(rank):
+    def count(_, bucket):
+        raise AssertionError("DDP has reduced a bucket")
+
+    results = []
+    for inner in False, True:
+        model = DistributedDataParallel(mlp(rank.device))
+        model.register_comm_hook(None, count)
+        optimizer = sgd(model)
+        tt.sync(model.module if inner else model, optimizer, "local:steps=4")
+        results.append(train(model, optimizer, rank.rank, range(8)))
+    model = mlp(rank.device)
+    optimizer = sgd(model)
+    tt.sync(model, optimizer, "local:steps=4")
+    late = DistributedDataParallel(model)
+    late.register_comm_hook(None, count)
+    return [*results, train(late, optimizer, rank.rank, range(8))]
+
+
+def test_the_exchange_of_ddp_is_turned_off(job):
+    for results in zip(*job(in_ddp)):
+        assert_all_close(results, Pair(mlp()).rounds(0, 8))
 
 
 def refusals(rank):
