@@ -26,7 +26,9 @@ def test_zero_gets_delta_and_accumulates_locally(tmp_path, device, kind, passes,
     place = "" if device == "cpu" else ":share=gpu"  # Small shares lie there from the start.
     sums = accumulation if accumulation == "none" else accumulation + place
     assert f"WEIGHTS=delta{place} TERSUM_TORCH_ACCUMULATION={sums}\n" in result.output
-    by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation)
+    # Only TERSUM_AUTO lets ZeRO 3 run its first step without local accumulation.
+    start = {"auto": LEAN} if (kind, accumulation) == ("zero3", "local") else {}
+    by_hand = job(compressor=LEAN, torch_weights="delta", torch_accumulation=accumulation, **start)
     assert result.hashes == by_hand.hashes
 
 

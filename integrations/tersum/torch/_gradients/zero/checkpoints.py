@@ -124,8 +124,7 @@ def saving(engine: Any, partitions: Partitions, compressor: str) -> Callable[...
             name = f"global_step{engine.global_steps}" if tag is None else str(tag)
             # Residuals come first, so they are complete when DeepSpeed marks this as "latest".
             note = _write(partitions, reader, Path(save_dir, name), next(numbers))
-            if partitions.local_trial == "passed":  # A resumed run then sums in the same order.
-                note["local_trial"] = "passed"
+            note["local_trial"] = partitions.local_trial  # A resumed run sums in the same order.
             client_state[_NOTE] = {**note, "compressor": compressor}
         return save(save_dir, tag, client_state, *more, **keywords)
 
@@ -158,7 +157,8 @@ def loading(load: Callable[..., Any], partitions: Partitions) -> Callable[..., A
             if not is_launched:
                 partitions.reset()
             return path, client_state
-        if partitions.local_trial and note is not None and "local_trial" in note:
+        # A note without the key is from a release that accumulated locally without a trial.
+        if partitions.local_trial and note and note.get("local_trial", "passed") == "passed":
             partitions.local_trial = "passed"
         if not _is_stateful(partitions) and not has_files:
             partitions.set_step(note["step"] if note else 0)
