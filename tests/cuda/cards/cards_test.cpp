@@ -12,8 +12,6 @@
 #include "cuda/core/buffer.hpp"
 #include "cuda/core/device.hpp"
 #include "cuda/core/error.hpp"
-#include "harness/marks.hpp"
-
 
 namespace tersum::gpu {
 namespace {

@@ -13,7 +13,6 @@
 #include "cuda/copies.hpp"
 #include "cuda/core/buffer.hpp"
 #include "cuda/delta/updates.hpp"
-#include "harness/marks.hpp"
 #include "simgpu/sized.hpp"
 
 namespace tersum::gpu::test::of_changes {
