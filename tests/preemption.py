@@ -101,8 +101,8 @@ def run(job, folder, timeout=100):
     """Returns the ranks' exit statuses and their output."""
     variables = {"DS_ACCELERATOR": "cpu", "LOCAL_RANK": "0", "TERSUM_SPIN_US": "0"}
     if job.entry == "launcher":
-        given = {"TORCH_SYNC": job.sync, "TORCH_WEIGHTS": job.weights}
-        given.update(COMPRESSOR=job.compressor * (not job.sync), TORCH_OVERLAP="1" * job.overlap)
+        given = {"TORCH_WEIGHTS": job.weights}
+        given.update(COMPRESSOR=job.compressor, TORCH_OVERLAP="1" * job.overlap)
         variables.update({f"TERSUM_{name}": value for name, value in given.items() if value})
     output = Path(folder, "output")
     output.write_text("")
@@ -172,7 +172,7 @@ def moments(setup, count, seed):
     """Yields jobs with random ways to save, each with a fraction of its step for place()."""
     draw = random.Random(f"{seed} {setup}")
     for _ in range(count):
-        may_be_alone = setup.kind == "ddp" and setup.entry == "launcher" and not setup.sync
+        may_be_alone = setup.kind == "ddp" and setup.entry == "launcher"
         choices = {
             "saver": ["each", "rank 0"] if may_be_alone else ["each"],
             "copies": [False, False, not setup.kind.startswith("zero")],  # ZeRO's cannot be copied
@@ -232,7 +232,7 @@ def main():
     parser.add_argument("--kinds", nargs="+", default=["ddp", "fsdp2", "zero2"])
     parser.add_argument("--compressors", nargs="+", default=["preset:lean", "preset:small"])
     parser.add_argument("--entries", nargs="+", default=["launcher", "direct"])
-    parser.add_argument("--sync", default="")
+    parser.add_argument("--sync", default="", help="a method of sync(), for the entry direct")
     parser.add_argument("--weights", default="")
     parser.add_argument("--overlap", action="store_true")
     given = parser.parse_args()

@@ -14,8 +14,6 @@ from typing import Any
 import torch
 
 from . import _patches
-from ._communicator import LEGACY_STREAM
-from ._library import call
 
 _GPUS = ("cuda", "simgpu")  # the second is the simulated GPU of Tersum's tests
 # Older PyTorch releases expose a stream's native handle only for CUDA.
@@ -72,28 +70,6 @@ def handle_of(stream: Any) -> int | None:
     if stream is None:
         return None
     return int(stream.native_handle if _IS_GENERIC else stream.cuda_stream)
-
-
-def copy_to_host(target: torch.Tensor, tensor: torch.Tensor, stream: Any) -> None:
-    """Does target.copy_(tensor) for a `target` in host memory, in a way that any thread may use.
-
-    A plain copy from a GPU can wait behind another thread's, and so behind a collective. This one
-    waits only for `stream`, which is None if `tensor` is on the CPU too.
-    """
-    if tensor.is_cpu:
-        target.copy_(tensor)
-        return
-    tensor = tensor.resolve_conj().resolve_neg()
-    is_alike = target.is_contiguous() and tensor.is_contiguous() and target.dtype == tensor.dtype
-    host = target
-    if not is_alike:
-        host = torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="cpu")
-    size = tensor.nbytes if is_alike else host.untyped_storage().nbytes()
-    handle = handle_of(stream) or LEGACY_STREAM
-    with on_device(tensor.device):
-        call("memory_copy", host.data_ptr(), tensor.data_ptr(), size, handle, True)
-    if host is not target:
-        target.copy_(host)
 
 
 def keep_for_current_stream(tensors: Iterable[torch.Tensor]) -> None:

@@ -295,13 +295,6 @@ _FUNCTIONS = """
     states_describe        pointer pointer pointer
     states_get             pointer size pointer pointer
     states_destroy         pointer
-    reply_set              pointer pointer size
-    reply_refuse           pointer text
-    fetcher_create         pointer pointer pointer pointer
-    fetcher_ask            pointer uint64 pointer
-    fetcher_receive        pointer int pointer
-    fetcher_has_ended      pointer pointer
-    fetcher_destroy        pointer
     fetch_finish           int64
     checkpoint_open        pointer size pointer
     checkpoint_get_info    pointer pointer

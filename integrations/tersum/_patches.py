@@ -385,6 +385,7 @@ SAVED_OPTIMIZER = Patch(_OPTIMIZER, "Optimizer.state_dict", _after)
 EXIT_STATUS = Patch("sys", "exit", _before)
 DEFAULT_GROUP_CHANGE = Patch(_C10D, "_update_default_pg", _before)  # It gets None at the end.
 _DCP = "torch.distributed.checkpoint"
+COLLECTIVE_SAVE = Patch(f"{_DCP}.state_dict_saver", "_stateful_to_state_dict", _around)
 SAVE_PLAN = Patch(f"{_DCP}.default_planner", "DefaultSavePlanner.set_up_planner", _around)
 LOAD_PLAN = Patch(f"{_DCP}.default_planner", "DefaultLoadPlanner.set_up_planner", _before)
 GET_STATE = Patch(f"{_DCP}.state_dict", "_get_optim_state_dict", _around)
@@ -461,12 +462,6 @@ NEW_BACKENDS = Patch(_C10D, "_new_process_group_helper", _around)
 DEFAULT_GROUP = Patch(_C10D, "init_process_group", _around, "torch.distributed")
 SUBGROUP = Patch(_C10D, "new_group", _around, "torch.distributed")
 
-# The launcher and the adapters use these under sync(). Programs may hold the public functions.
-PICKLED = [Patch("torch.serialization", name, _around) for name in ("_save", "_legacy_save")]
-SAFETENSORS = [Patch("safetensors.torch", one, _around) for one in ("_flatten", "_flatten_as_ptr")]
-NUMPY = Patch("numpy.lib.format", "write_array", _around)
-COLLECTIVE_SAVE = Patch(f"{_DCP}.state_dict_saver", "_stateful_to_state_dict", _around)
-COPIED_PARAMETER = Patch("torch.nn.parameter", "Parameter.__deepcopy__", _around)
 
 pending: list[Undo] = []  # Each cancels a patch that waits for an import, or a default.
 

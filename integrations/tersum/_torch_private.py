@@ -105,13 +105,10 @@ def has_met(group: dist.ProcessGroup) -> bool:
     return False
 
 
-def count_collectives(names: set[str] | None = None) -> int | None:
-    """Returns how many collectives this rank has started, or None if a backend cannot tell.
-
-    names: Those of the groups that count. By default all do.
-    """
+def count_collectives() -> int | None:
+    """Returns how many collectives this rank has started, or None if a backend cannot tell."""
     try:
-        groups: list[Any] = [one for one in all_groups() if not names or one.group_name in names]
+        groups: list[Any] = list(all_groups())
         return sum(its._get_sequence_number_for_group() for its in groups if its.size() > 1)
     except (AttributeError, RuntimeError):
         return None

@@ -16,7 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ._output import Log
 from .torch._attach import Attachment, Options, Policy, checkpoints
+from .torch._attach.compressed import CompressAttachment
 from .torch._attach.parts import Parts
+from .torch._attach.policy import sync_refusal
 
 __all__ = ["attach"]
 
@@ -69,11 +71,10 @@ def keep_in_checkpoints(
     """
     reference = weakref.ref(accelerator)
 
-    def numbered(loaded: str | None = None) -> Iterable[tuple[int, Attachment]]:
+    def numbered(loaded: str | None = None) -> Iterable[tuple[int, CompressAttachment]]:
         """Enumerates the attachments whose model is alive and does not use DeepSpeed."""
-        return enumerate(
-            one for one in find(reference(), loaded) if one.model() and not one.is_saved_by_engine
-        )
+        found = (one for one in find(reference(), loaded) if isinstance(one, CompressAttachment))
+        return enumerate(one for one in found if one.model() and not one.is_saved_by_engine)
 
     def save(models: Any, weights: Any, folder: str) -> None:
         """Writes this rank's state of each attachment into `folder`, if it has any to save."""
@@ -112,15 +113,15 @@ def attach(
     compressor, rules, weights: as for tersum.torch.compress(). `weights` also applies to the
         all-gathers of sharded models that are not trained, such as a reference model.
     accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
-    sync: a method of tersum.torch.sync(). It excludes all other options.
+    sync: is refused, because Tersum cannot tell when the program saves. Call tersum.torch.sync().
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does.
 
     Options that are not given come from the TERSUM_* environment variables.
 
     Returns an object with two methods: statistics() returns the counters, and finish(), which all
-    ranks call after training, applies pending optimizer steps or with `sync` averages the weights.
-    Raises ValueError if the model is not wrapped, or if `sync` is combined with another option.
+    ranks call after training, applies the optimizer steps that `overlap` has deferred.
+    Raises ValueError if the model is not wrapped, or if `sync` or TERSUM_TORCH_SYNC is set.
 
     Example:
 
@@ -130,6 +131,8 @@ def attach(
         attached.finish()
     """
     options = Options.of(compressor, rules, sync, overlap, weights, accumulation=accumulation)
+    if options.sync:
+        raise sync_refusal(options.sync)
     if accelerator.num_processes == 1:
         Log().warning("tersum: the world size is 1, so there is nothing to compress")
         return _Alone()

@@ -21,6 +21,7 @@ from .torch._attach.kinds.ddp import start_in_backward
 from .torch._attach.lightning import KEY, Events
 from .torch._attach.optimizer_state import optimizers_of
 from .torch._attach.parts import Watcher
+from .torch._attach.policy import sync_refusal
 from .torch._gradients.forward import Hook
 from .torch._gradients.tap import trained_parameters
 
@@ -35,7 +36,8 @@ class TersumCallback(Events, Callback):
 
     compressor, rules, weights: as for tersum.torch.compress().
     accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
-    sync: a method of tersum.torch.sync(). It excludes all other options.
+    sync: a method of tersum.torch.sync(). It excludes all other options. The ranks' weights are
+        averaged before each Trainer.save_checkpoint(), and after the last step.
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does.
 
@@ -114,7 +116,8 @@ class TersumFabricStrategy(FabricDDPStrategy):
 
     fabric.save() and fabric.load() include a model's residuals if their state has its optimizer.
 
-    compressor, rules, sync, overlap: as for TersumCallback.
+    compressor, rules, overlap: as for TersumCallback.
+    sync: is refused, because Tersum cannot tell when the program saves. Call tersum.torch.sync().
     keywords: are passed on to Fabric's DDPStrategy.
 
     Example:
@@ -135,10 +138,12 @@ class TersumFabricStrategy(FabricDDPStrategy):
     ) -> None:
         """Creates Fabric's DDPStrategy from `keywords`, and checks and stores the other options.
 
-        They are as for TersumCallback. Raises ValueError if `sync` is combined with another one.
+        They are as for TersumCallback. Raises ValueError if `sync` or TERSUM_TORCH_SYNC is set.
         """
         super().__init__(**keywords)
         self._options = Options.of(compressor, rules, sync, overlap)
+        if self._options.sync:
+            raise sync_refusal(self._options.sync)
         self._models: list[Any] = []
         self._optimizers: list[Any] = []
         self._attachments: dict[Any, Attachment] = {}
@@ -147,7 +152,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
     def setup_module(self, module: Any) -> Any:
         """Wraps the module in DDP and returns that. Fabric calls it.
 
-        Compression or sync() begins in the first backward pass, when the optimizers are known.
+        Compression begins in the first backward pass, when the optimizers are known.
         """
         model = super().setup_module(module)
         self._models.append(model)
@@ -162,15 +167,15 @@ class TersumFabricStrategy(FabricDDPStrategy):
         return super().setup_optimizer(optimizer)
 
     def _before_forward(self, model: Any, _: Any) -> None:
-        """Arranges for compression or sync() to be set up in the model's next backward pass.
+        """Arranges for compression to be set up in the model's next backward pass.
 
         This forward pre-hook does nothing under no_grad(), or if the model is set up already.
         """
         if torch.is_grad_enabled() and model not in self._attachments:
-            start_in_backward(model, self._attachment, bool(self._options.sync))
+            start_in_backward(model, self._attachment)
 
     def _attachment(self, model: Any) -> Attachment:
-        """Returns the Attachment, which holds the model's compression or sync() and its state.
+        """Returns the Attachment, which holds the model's compression and its state.
 
         The first call for a model sets that up with the model's optimizers, and is collective.
         """
@@ -223,7 +228,7 @@ class TersumFabricStrategy(FabricDDPStrategy):
         """Gives all ranks the same, final weights. Call it on all ranks at the end of training.
 
         With `overlap` it applies the last optimizer step, which would otherwise wait for the next
-        forward pass. With `sync` it averages the weights. Otherwise it does nothing.
+        forward pass. Otherwise it does nothing.
         """
         for attachment in self._attachments.values():
             attachment.finish()

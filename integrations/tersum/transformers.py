@@ -17,7 +17,8 @@ import torch.distributed as dist
 from transformers import Trainer, TrainerCallback
 
 from ._output import Log
-from .torch._attach import Options, Policy, checkpoints, figures, policy
+from .torch._attach import Attachment, Options, Policy, checkpoints, figures, policy
+from .torch._attach.compressed import CompressAttachment
 from .torch._attach.parts import Parts
 from .torch._wrappers import refuse_tensor_parallelism_alone, wrapped_in
 
@@ -93,6 +94,16 @@ def _skip_unlogged_norms(trainer: Any) -> None:
     trainer._get_grad_norm = norm
 
 
+def _resume(attachment: Attachment, folder: str, index: int, step: int) -> None:
+    """Restores the state of model number `index` from a checkpoint of this step. Collective."""
+    if isinstance(attachment, CompressAttachment) and attachment.is_saved_by_engine:
+        attachment.catch_up(folder)
+    elif states := checkpoints.read_files(attachment, folder, index):
+        attachment.load(states)
+    elif isinstance(attachment, CompressAttachment) and not attachment.has_state:
+        attachment.set_step(step)
+
+
 def _write_spec(reporter: Any, spec: str, step: int) -> None:
     """Gives the spec to a callback of TensorBoard as text, and to one of W&B as configuration."""
     if (writer := getattr(reporter, "tb_writer", None)) is not None:
@@ -142,6 +153,38 @@ class _Logging(TrainerCallback):
         self._handler.callbacks = [one for one in self._handler.callbacks if one is not self]
 
 
+class _Averaging(TrainerCallback):
+    """Averages the ranks' weights under sync(), before each checkpoint and after the last step.
+
+    It is the Trainer's last callback, so it sees the saves that any other callback has requested.
+    """
+
+    def __init__(self, handler: Any, parts: Parts) -> None:
+        self._handler, self._parts = handler, parts
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of a Trainer belongs to no training, so it gets a callback that does nothing."""
+        return TrainerCallback, ()
+
+    def install(self) -> None:
+        """Becomes the last callback, in place of any that a failed training has left."""
+        others = [other for other in self._handler.callbacks if not isinstance(other, _Averaging)]
+        self._handler.callbacks = [*others, self]
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Averages if the Trainer is about to save or to stop."""
+        # With "best", the Trainer decides to save after an evaluation, and tells no callback.
+        may_be_best = control.should_evaluate and args.save_strategy == "best"
+        if control.should_save or control.should_training_stop or may_be_best:
+            self._parts.before_save()
+
+    on_epoch_end = on_evaluate = on_log = on_step_end
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Leaves the Trainer's callbacks as they were."""
+        self._handler.callbacks = [other for other in self._handler.callbacks if other is not self]
+
+
 class TersumCallback(TrainerCallback):
     """A Trainer callback that compresses gradients, and keeps the residuals in checkpoints.
 
@@ -149,7 +192,8 @@ class TersumCallback(TrainerCallback):
 
     compressor, rules, weights: as for tersum.torch.compress().
     accumulation: as for tersum.torch.compress(). "local" crosses the link once in a step.
-    sync: a method of tersum.torch.sync(). It excludes all other options.
+    sync: a method of tersum.torch.sync(). It excludes all other options. The ranks' weights are
+        averaged before each of the Trainer's checkpoints, and after the last step.
     overlap: whether to overlap the exchange with the next forward pass, as tersum.torch.overlap()
         does. It saves time only with max_grad_norm=0 and ddp_find_unused_parameters=False.
 
@@ -232,22 +276,24 @@ class TersumCallback(TrainerCallback):
         trainer, resumed = training["self"], training["resume_from_checkpoint"]
         if not (wrapped_in(trainer.model_wrapped) or self._policy.may_leave_alone):
             _refuse_unwrapped(trainer)
+        if self._options.sync and getattr(args, "enable_jit_checkpoint", False):
+            raise ValueError(
+                "with enable_jit_checkpoint each rank saves at a time of its own, so Tersum cannot "
+                "average the weights of a sync method first: turn it off, or use a compressor"
+            )
         self._folder = trainer._get_output_dir(training.get("trial"))
         if resumed:
             checkpoints.note_resume_from(resumed, wrapped_in(trainer.model_wrapped).values())
         self._parts = Parts(trainer.model_wrapped, [trainer.optimizer], self._policy)
         source = figures.Figures(self._parts, state.global_step)
         self._logging = _Logging(trainer.callback_handler, source)
+        if self._options.sync:
+            _Averaging(trainer.callback_handler, self._parts).install()
         for index, attachment in enumerate(self._parts.attachments):
             if self._policy.options.overlap and attachment.is_replicated and not args.max_grad_norm:
                 _skip_unlogged_norms(trainer)
-            if resumed and attachment.is_saved_by_engine:
-                attachment.catch_up(resumed)
-            elif resumed:
-                if states := checkpoints.read_files(attachment, resumed, index):
-                    attachment.load(states)
-                elif not attachment.has_state:
-                    attachment.set_step(state.global_step)
+            if resumed:
+                _resume(attachment, resumed, index, state.global_step)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Begins to extend the Trainer's logs, unless TERSUM_AUTO leaves the model alone."""

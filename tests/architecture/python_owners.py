@@ -30,10 +30,10 @@ RULES = [
         _DRIVER,
         ("_attach/driver/",),
         rf"Voters|Decision|Survey|_trial\.run|gather_weights|require_same(_variables|_method)?"
-        rf"|all_gather_json|Attachment\(\)|dist\.({_CALLS})\w*",
+        rf"|all_gather_json|\w*Attachment\(\)|dist\.({_CALLS})\w*",
     ),
     # An Attachment makes these calls, and only the driver makes an Attachment.
-    Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"compress\(\)|sync\(\)"),
+    Rule(_DRIVER, ("_attach/compressed.py", "_attach/synced.py"), r"compress\(\)|sync\(\)"),
     Rule(_DRIVER, ("_attach/driver/", "_attach/attachment.py"), r"_groups\.gather"),
     Rule(
         "only the driver changes a model's state", ("_attach/driver/__init__.py",), r"\w+\.state="

@@ -53,7 +53,6 @@ class Job:
         return dataclasses.replace(self, hosts="a" * len(self.hosts), **changes)
 
 
-DILOCO = {"TERSUM_TORCH_SYNC": f"diloco:steps=3,min_bytes=512|{TOPK}"}
 OVERLAP = {"TERSUM_COMPRESSOR": SIGN, "TERSUM_TORCH_OVERLAP": "1"}
 FSDP = ("fsdp2", "fsdp2_lean_delta", "fsdp1", "fsdp1_lean_delta")
 ZERO = ("zero2", "zero2_lean_delta", "zero3", "zero3_lean_delta")
@@ -71,7 +70,7 @@ JOBS = {
     "replicas_across_hosts": Job("hybrid", ("hsdp_folder",), hosts="abcd"),
     "launcher": Job("launched", launcher={"TERSUM_COMPRESSOR": TOPK}),
     "launcher_overlap": Job("launched", ("rank_0_saves",), OVERLAP),
-    "launcher_diloco": Job("launched", ("each_rank_saves",), DILOCO),
+    "launcher_diloco": Job("synced"),
     "adapters": Job("frameworks", hosts="aa", needs=FRAMEWORKS),
     "launcher_frameworks": Job(
         "frameworks", launcher={"TERSUM_COMPRESSOR": TOPK}, hosts="aa", needs=FRAMEWORKS

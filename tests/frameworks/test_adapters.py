@@ -59,7 +59,7 @@ def test_the_adapter_does_what_the_launcher_does(tmp_path, name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.parametrize("name", ["trainer", "lightning"])
 def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), *adapter(sync=DILOCO), plain=True)
     whole = run("--save")
@@ -68,7 +68,7 @@ def test_sync_resumes_in_the_middle_of_a_round(tmp_path, name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", FRAMEWORKS[:3])
+@pytest.mark.parametrize("name", ["trainer", "lightning"])
 def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
     whole = run("--save")

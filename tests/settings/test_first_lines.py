@@ -101,8 +101,6 @@ def test_whoever_has_chosen_is_not_told(options, variables):
     [
         ("ddp", {"auto": "Preset:Lean\r", "bucket_bytes": "1.5mb"}),
         ("fsdp2", {"auto": LEAN, "torch_weights": "Delta\r", "torch_accumulation": "LOCAL "}),
-        ("ddp", {"auto": LEAN, "torch_sync": "PostLocal:steps=2,warmup=2"}),
-        ("ddp", {"auto": LEAN, "torch_sync": "bsp"}),
     ],
 )
 def test_the_exchanges_of_tersum_auto_are_not_told(tmp_path, kind, variables):

@@ -1,7 +1,7 @@
 """Lets rank 0 fetch the other ranks' state for a checkpoint, and hands a loaded one out.
 
-tersum/exchange/c_fetch.h describes each call of the library. KeptExchange.fetch() is the call for
-residuals, and Fetcher serves any other state.
+tersum/exchange/c_fetch.h describes each call of the library. KeptExchange.fetch() is the call that
+fetches residuals.
 """
 
 from __future__ import annotations
@@ -12,25 +12,17 @@ import functools
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from .._arrays import view
 from .._communicator import Communicator
-from .._library import Error, call, destructor, get
+from .._library import call, destructor
 from .checkpoint import Saved, table_of
-from .plan import WIDTHS
 
 SILENCE = 10.0  # seconds without a message, after which rank 0 gives up on a rank
 LINGER = 60.0  # seconds that a rank stays in case rank 0 writes a last checkpoint
 
-_Read = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p)
 _limits: list[float] = []  # from hurry()
-_answering: list[Fetcher] = []  # The library may still call their read().
-
-
-class Missing(Exception):
-    """Says which rank has given no answer, and why."""
 
 
 class Fetched(NamedTuple):
@@ -109,69 +101,6 @@ def hand_out(communicator: Communicator, saved: Sequence[Saved]) -> HandedOut:
     return HandedOut(own, holder.value, missing)
 
 
-def _reply(read: Callable[[int], Any], _: Any, question: int, reply: int) -> None:
-    """Gives the library the result of read(), or its exception as a refusal."""
-    try:
-        answer = read(question)
-        if isinstance(answer, str):
-            raise Missing(answer)
-        data = view(answer, "the answer")
-        call("reply_set", reply, data.pointer, data.count * WIDTHS[data.dtype])
-    except Exception as error:
-        call("reply_refuse", reply, str(error).encode())
-
-
-class Fetcher:
-    """Lets rank 0 ask the other ranks for bytes, without any call by their programs."""
-
-    def __init__(self, communicator: Communicator, read: Callable[[int], Any]) -> None:
-        """Connects the ranks. Collective.
-
-        read: Gets rank 0's question, and returns an array in host memory, or else the reason why
-            it has none. It runs on the other ranks, in a thread of the library, and may block for
-            half the communicator's timeout. It is kept until rank 0 has closed its Fetcher.
-        """
-        _forget_ended()
-        self._size, self._is_first = communicator.size, communicator.rank == 0
-        self._read = _Read(functools.partial(_reply, read))
-        self._handle = get("fetcher_create", communicator.handle, ctypes.c_void_p, self._read, None)
-        if not self._is_first:
-            _answering.append(self)
-        finish_at_exit()
-
-    def ask(self, question: int, limit: float = 0.0) -> Iterator[memoryview]:
-        """Asks all other ranks at once, and yields their answers in turn. Call it on rank 0.
-
-        limit: The seconds that all may take. With 0 it waits as long as bytes keep arriving.
-
-        Raises Missing if a rank refuses, is silent or is gone. A later call may succeed.
-        """
-        try:
-            call("fetcher_ask", self._handle, question, deadlines(limit))
-            for rank in range(1, self._size):
-                yield states_from("fetcher_receive", self._handle, rank).saved[0]
-        except Error as error:
-            raise Missing(str(error)) from error
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether rank 0 will ask no more, as the other ranks see it."""
-        return bool(get("fetcher_has_ended", self._handle, ctypes.c_int))
-
-    def close(self) -> None:
-        """On rank 0, says that it asks no more. The other ranks answer until then. Never blocks."""
-        if self._is_first:
-            self.__del__()
-        _forget_ended()
-
-    __del__ = destructor("fetcher_destroy")
-
-
-def _forget_ended() -> None:
-    """Lets go of the Fetchers whose read() will not be called again."""
-    _answering[:] = [one for one in _answering if not one.has_ended]
-
-
 def hurry(seconds: float) -> None:
     """Limits how long the next finish() waits for rank 0, as after a failure or a signal."""
     _limits.append(seconds)
@@ -191,7 +120,6 @@ def finish() -> None:
     linger = linger_milliseconds()
     _limits.clear()
     call("fetch_finish", linger)
-    _forget_ended()
 
 
 def finish_at_exit() -> None:

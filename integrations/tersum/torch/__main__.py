@@ -20,7 +20,7 @@ def _parse() -> argparse.Namespace:
         prog="torchrun ... -m tersum.torch",
         usage="%(prog)s [--all-calls] {PROGRAM.py | -m MODULE} [ARGUMENT ...]",
         description="Compresses the gradients of every DDP, FSDP and DeepSpeed model of a program, "
-        "using TERSUM_COMPRESSOR. Set TERSUM_TORCH_SYNC to use a method of sync() instead.",
+        "using TERSUM_COMPRESSOR. Under a trainer, TERSUM_TORCH_SYNC names a method of sync().",
         allow_abbrev=False,
     )
     parser.add_argument(

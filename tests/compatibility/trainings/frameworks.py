@@ -69,14 +69,17 @@ def trainer_unchanged(run):
     return _trainer(run)
 
 
-def _accelerate(run, **options):
+def _accelerate(run, sync=None, **options):
     accelerate.state.AcceleratorState._reset_state(True)
     accelerator, net = accelerate.Accelerator(cpu=True), Net()
     model, optimizer = accelerator.prepare(net, sgd(net))
     if options:
         attached = tersum.accelerate.attach(accelerator, model, optimizer, **options)
+    sync = sync and tt.sync(model, optimizer, sync)
     if run.resumes:
         accelerator.load_state(str(run.folder))
+    if run.resumes and sync:  # The job that saved this had the adapter's sync=.
+        sync.load_state_dict(torch.load(run.folder / f"tersum_state_{run.rank}.pt"))
     for step in run.steps:
         if step == MIDDLE and not run.resumes:
             accelerator.save_state(str(run.folder))
@@ -84,6 +87,8 @@ def _accelerate(run, **options):
         accelerator.backward(model(gradient(run.rank, step)))
         accelerator.clip_grad_norm_(model.parameters(), LIMIT)
         optimizer.step()
+    if sync:
+        sync.average()
     if options:
         attached.finish()
         assert attached.statistics()["sent_bytes"] > 0

@@ -131,7 +131,6 @@ def load_unsuitable(me, folder):
     ):
         run.attachment.load([state])
         assert heard() == warning(run, f"the checkpoint {reason}")
-    assert sync.attachment.save(with_optimizers=False)["own"]["optimizers"] == []
 
     def save():
         checkpoints.save_file(residuals.attachment, folder)
@@ -245,6 +244,7 @@ def fit(runs, steps, options, loaded=None, stage="fit"):
         fit_loop=SimpleNamespace(epoch_loop=None),
         global_step=0,
         loggers=[],
+        save_checkpoint=print,
     )
     for one in events, lightning.Events(Options.of()):
         one.join(trainer)

@@ -25,13 +25,13 @@ from torch.nn.parallel import DistributedDataParallel
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[3]
-SMALL, TINY, DILOCO = "preset:small", "preset:tiny", "diloco:steps=4"
+SMALL, TINY = "preset:small", "preset:tiny"
 
 
 def run(function, *arguments, method=None, backend="gloo", **variables):
     """With a method the launcher is installed."""
     if method is not None:
-        variables["TERSUM_TORCH_SYNC" if method == DILOCO else "TERSUM_COMPRESSOR"] = method
+        variables["TERSUM_COMPRESSOR"] = method
     options = {"backend": backend, "environment": variables, "group_timeout": 40}
     return run_ranks(_rank, function, arguments, method is not None, **options)
 
@@ -106,8 +106,6 @@ def with_habit(rank, habit):
         train(model, optimizer, rank, range(50, 55))
         model.load_state_dict(first[0])
         optimizer.load_state_dict(first[1])
-    if habit == "compiled step":
-        optimizer.step = torch.compile(optimizer.step, backend="eager")
     for step in range(8):
         if habit == "alone" and step in (0, 3):
             if rank == 0:
@@ -122,7 +120,7 @@ def with_habit(rank, habit):
                 optimizer = torch.optim.AdamW(model.parameters(), 0.003)
             model.load_state_dict(saved[0])
             optimizer.load_state_dict(saved[1])
-            if rank == 0 and (step == 3 or "TERSUM_TORCH_SYNC" not in os.environ):
+            if rank == 0:
                 loss_of(model, 0, 99)
             dist.barrier()
         if habit == "swap" and step in (2, 5):
@@ -134,13 +132,12 @@ def with_habit(rank, habit):
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
-@pytest.mark.parametrize("method", [SMALL, "preset:lean", DILOCO])
+@pytest.mark.parametrize("method", [SMALL, "preset:lean"])
 def test_habits_change_nothing(method):
     right = run(with_habit, None, method=method)
-    for habit in "range test", "alone", "swap", "resume", *["compiled step"] * (method == DILOCO):
-        tolerance = 1e-5 * (habit == "compiled step")
+    for habit in "range test", "alone", "swap", "resume":
         got = run(with_habit, habit, method=method)
-        torch.testing.assert_close(got, right, rtol=0, atol=tolerance, msg=habit)
+        torch.testing.assert_close(got, right, rtol=0, atol=0, msg=habit)
 
 
 def without_a_batch(rank):
@@ -181,7 +178,7 @@ def folds(rank, ports, calls_compress):
     return files[-1] - files[1]
 
 
-@pytest.mark.parametrize("method", [None, SMALL, DILOCO])
+@pytest.mark.parametrize("method", [None, SMALL])
 def test_one_model_after_another(method):
     options = {"method": method, "backend": None}
     assert run(folds, [free_port(), 0, 0, 0, 0], not method, **options)[0] < 2

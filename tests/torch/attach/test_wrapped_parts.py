@@ -244,23 +244,11 @@ def start_late(me):
     declines, compresses = calls.append, lambda one: tt.compress(one, "bf16")
     for starts, dtype in ([declines, compresses], torch.float32), ([compresses], torch.bfloat16):
         for start in starts:
-            start_in_backward(model, start, is_sync=False)
+            start_in_backward(model, start)
         model.zero_grad()
         loss_of(model, 0.1).backward()
         assert model.module.weight.grad[0, 0] == torch.tensor(0.1).to(dtype).float()
     assert calls == [model]
-
-    model, calls = DistributedDataParallel(nn.Linear(1, 1)), []
-    model.module.register_buffer("count", torch.tensor(me.rank))
-
-    def overwrite(one):
-        calls.append([p.grad.item() for p in one.parameters()])
-        one.module.count.fill_(7)
-
-    for _ in range(2):
-        start_in_backward(model, overwrite, is_sync=True)
-        loss_of(model, 2.0 + me.rank).backward()
-    assert (calls, model.module.count) == ([[2 + me.rank, 1]], me.rank)
 
 
 @pytest.mark.long

@@ -176,7 +176,6 @@ def test_the_users_variables_win(train):
         compressor="bf16", torch_weights="none", torch_accumulation="none"
     )
     assert "takes over" in train("ddp", auto=LEAN, compressor=LEAN).output  # even on one host
-    assert "with sync local" in train("ddp", auto=LEAN, torch_sync="local:steps=2").output
 
 
 @pytest.mark.long

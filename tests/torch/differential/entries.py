@@ -224,14 +224,6 @@ def _method(program):
     return f"{method}|{program.compressor}" if program.compressor else method
 
 
-class LaunchedSync(Launched, references.Ddp, references.ByHand):
-    has_fixed_parameters = False  # DDP exchanges nothing
-    before_evaluation, finish = references.Sync.before_evaluation, references.Sync.finish
-
-    def variables(self):
-        return {"TERSUM_TORCH_SYNC": _method(self.program)}
-
-
 class Sync(references.Entry):
     def attach(self, training):
         method = _method(self.program)
@@ -340,7 +332,7 @@ def _auto(program, *arguments):
 
 
 def _synced(program, *arguments):
-    kind = {None: Sync, "ddp": SyncInDdp, "launcher": LaunchedSync}[program.sync_in]
+    kind = {None: Sync, "ddp": SyncInDdp}[program.sync_in]
     return kind(program, *arguments)
 
 

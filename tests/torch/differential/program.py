@@ -111,7 +111,7 @@ class Program:
     # The launcher
     sharded: bool = habit(False, 0.25, True)  # fully_shard() in place of DDP
     overlapped: bool = habit(False, 0.2, True)
-    sync_in: str | None = habit(None, 0.4, "ddp", "launcher")  # sync() of a model in DDP
+    sync_in: str | None = habit(None, 0.4, "ddp")  # sync() of a model in DDP
     lossy: str = habit("topk:ratio=0.1+ef", 0.6, "preset:small", "preset:tiny", "qint:bits=3+ef")
     detours_in: str = habit("launcher", 0.5, "compress")  # the other of the two runs makes none
     spike: bool = habit(False, 0.35, True)  # one step's gradient is far too long, and is clipped
@@ -322,8 +322,6 @@ def _fit_method(p):
             p.reset("period")
         else:
             p.avoid("change", "new_optimizer")  # a new sync() counts its steps anew
-        if p.sync_in == "launcher" and p.change == "new_optimizer":
-            p.reset("buffers")  # no new call of sync() gives all ranks those of rank 0
         if p.method == "postlocal" and p.range_test:
             p.range_test = (
                 "later"  # without the state of sync() it is open whether it warms up again
@@ -384,8 +382,7 @@ def _fit_frameworks(p):
         p.reset("uneven")
     if p.flags == "manual_backward" or p.alone not in (None, "module"):
         p.avoid("graph", "static")  # it counts the passes
-    is_plain_ddp = p.is_ddp or p.sync_in == "launcher"
-    if p.alone in ("wrapper", "wrapper_with_grad") and is_plain_ddp and p.buffers:
+    if p.alone in ("wrapper", "wrapper_with_grad") and p.is_ddp and p.buffers:
         p.broadcast_buffers = False
     is_wrapped_anew = (p.restore, p.restore_at) == ("resume", 1) or (
         p.change in ("unfreeze", "add") and p.change_at == 1

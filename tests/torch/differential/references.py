@@ -390,8 +390,7 @@ class Sync(ByHand):
         self.steps, self.common, self.velocity = [0, 0], {}, {}  # steps: of each turn
 
     def attach(self, training):  # each call of sync() starts from the buffers of rank 0
-        are_own = self.program.sync_in == "launcher" and not self.program.broadcast_buffers
-        if (buffers := list(training.net.buffers())) and not are_own:  # else as DDP leaves them
+        if buffers := list(training.net.buffers()):
             self.combine(buffers, lambda stack: stack[0])
 
     def after_loading(self, training):

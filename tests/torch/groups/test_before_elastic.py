@@ -1,7 +1,5 @@
 """A call before elastic() is refused if the job would lose it, and only then."""
 
-import os
-
 import pytest
 import tersum.torch
 import torch
@@ -57,12 +55,6 @@ def refused(_):
     model, optimizer = made()
     tersum.torch.overlap(optimizer, model)
     with pytest.raises(ValueError, match=r"overlap\(\) was called before elastic\(\)"):
-        train(model, optimizer)
-    os.environ["TERSUM_TORCH_SYNC"] = "local:steps=4"
-    _launcher.install()
-    model, optimizer = made()
-    step(model, optimizer)
-    with pytest.raises(ValueError, match=r"attaches.*call elastic\(\) before the model's first"):
         train(model, optimizer)
 
 

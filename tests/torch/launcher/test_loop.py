@@ -134,29 +134,9 @@ def test_clipping_does_not_cut_what_error_feedback_delivers_late(tmp_path, words
 
 
 @pytest.mark.ci
-@pytest.mark.long(on="gpus")
-def test_a_variable_chooses_sync(loop):
-    whole = loop("--each-rank", "--save", 4, "--steps", 9, torch_sync=DILOCO)
-    assert len(set(whole.hashes)) == 1
-    assert "(33.3 %)" in whole.output
-    resumed = loop("--each-rank", "--resume", 4, "--steps", 9, torch_sync=DILOCO)
-    assert resumed.hashes == whole.hashes
-
-
-@pytest.mark.long(on="gpus")
-@pytest.mark.parametrize("preset", ["preset:hundredth,steps=3", "preset:thousandth,steps=3"])
-def test_the_presets_of_sync_work_with_muon(loop, preset):
-    words = "--muon", "--each-rank", "--steps", 9
-    whole = loop(*words, "--save", 4, torch_sync=preset)
-    assert len(set(whole.hashes)) == 1
-    assert loop(*words, "--resume", 4, torch_sync=preset).hashes == whole.hashes
-
-
-def test_sync_says_when_only_one_rank_has_saved(tmp_path):
-    launch(LOOP, tmp_path, "--save", 4, torch_sync=DILOCO)
-    resumed = launch(LOOP, tmp_path, "--resume", 4, "--steps", 7, torch_sync=DILOCO)
-    assert "resumes without the state of sync()" in resumed.output
-    assert len(set(resumed.hashes)) == 1
+def test_a_sync_method_is_refused_in_a_loop_whose_saves_tersum_cannot_see(tmp_path):
+    with pytest.raises(AssertionError, match=rf'optimizer, "{DILOCO}"\).*\n +sync\.average\(\)'):
+        launch(LOOP, tmp_path, torch_sync=DILOCO)
 
 
 @pytest.mark.ci(only=["fully_shard"])

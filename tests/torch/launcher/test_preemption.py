@@ -62,7 +62,6 @@ def test_a_handler_runs_while_the_ranks_connect(tmp_path):
         Job(overlap=True),
         Job(kind="fsdp2"),
         Job(kind="fsdp1", entry="direct"),
-        Job(sync="diloco:steps=2"),
         Job(sync="diloco:steps=2", entry="direct"),
     ],
 )
@@ -71,9 +70,8 @@ def test_all_entries_keep_their_state_between_steps(tmp_path, setup):
     assert check(job, tmp_path).has_residuals
 
 
-@pytest.mark.parametrize("entry", ["direct", "launcher"])
-def test_ranks_of_sync_save_in_different_steps(tmp_path, entry):
-    job = Job(sync="diloco:steps=2", entry=entry, trigger="apart", reaches="itself")
+def test_ranks_of_sync_save_in_different_steps(tmp_path):
+    job = Job(sync="diloco:steps=2", entry="direct", trigger="apart", reaches="itself")
     assert check(job, tmp_path).has_residuals
 
 
@@ -85,7 +83,6 @@ def test_ranks_of_sync_save_in_different_steps(tmp_path, entry):
         Job(kind="fsdp2", weights="delta"),
         Job(kind="fsdp2", entry="direct", compressor=LEAN),
         Job(kind="fsdp1", entry="direct"),
-        Job(sync="diloco:steps=2"),
         Job(sync="diloco:steps=2", entry="direct"),
     ],
 )

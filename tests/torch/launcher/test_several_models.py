@@ -128,26 +128,6 @@ def test_the_last_line_names_what_it_leaves_out(capfd):
     assert "Evaluated" not in left_out
 
 
-def beside_sync(rank):
-    student, x = DistributedDataParallel(model_of("Student", "plain")), data(rank)
-    frozen = model_of("Frozen").requires_grad_(False)
-    optimizer = torch.optim.SGD(student.parameters(), 0.1)
-    for _ in range(3):
-        frozen(student(x)).mean().backward()
-        optimizer.step()
-    assert tt.statistics(frozen)["link_sent_bytes"] < 0.51 * MODEL_BYTES
-    with pytest.raises(ValueError, match="none has the parameters of FSDPForgotten"):
-        model_of("Forgotten")(x)
-
-
-def test_a_frozen_model_needs_no_optimizer_under_sync_and_both_are_counted(capfd):
-    variables = {"TERSUM_TORCH_SYNC": "local:steps=2", "TERSUM_TORCH_WEIGHTS": "delta"}
-    run(beside_sync, variables=variables)
-    dense = re.search(r"in place of (\S+) kB .* for 2 models,", capfd.readouterr().err)[1]
-    # In each of the three steps, a rank would send one whole gradient and half of the weights.
-    assert float(dense) * 1e3 >= 3 * 1.5 * MODEL_BYTES - 100
-
-
 def with_tensor_parallelism(rank):
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
     plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}

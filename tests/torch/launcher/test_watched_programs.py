@@ -19,7 +19,6 @@ from tersum.torch._attach import optimizer_state, policy, records
 from tersum.torch._attach.driver import actions
 from tersum.torch._attach.kinds import ddp, kind_of
 from tersum.torch._checkpoints import carrier, entry
-from tersum.torch._launcher import models
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -196,24 +195,6 @@ def test_a_job_that_bypasses_ddp_is_warned_once_two_passes_have_followed_collect
     (warning,), _ = run(bypasses_ddp, compressor=LEAN)
     assert f"not compressed, in spite of {LEAN}" in warning
     assert warning.endswith("for the forward pass, and not the module inside it")
-
-
-def steps_with_a_closure(_):
-    model, idle = (DistributedDataParallel(nn.Linear(64, 64)) for _ in range(2))
-    optimizer, are_equal = torch.optim.SGD(model.parameters(), 0.01), []
-    for _ in range(4):
-        optimizer.zero_grad()
-        optimizer.step(lambda: loss_of(model).backward())
-        both = [torch.empty(64, 64), torch.empty(64, 64)]
-        dist.all_gather(both, model.module.weight.detach())
-        are_equal.append(torch.equal(*both))
-    assert are_equal == [False, True, False, True]
-    assert models.attachment_if_taken(idle) is None
-
-
-@pytest.mark.long
-def test_sync_begins_in_a_first_step_that_has_a_closure():
-    run(steps_with_a_closure, torch_sync="local:steps=2")
 
 
 def exits(_, status):

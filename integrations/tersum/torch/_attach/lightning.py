@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
@@ -12,11 +13,22 @@ from ..._output import Log
 from .._wrappers import wrapped_in
 from . import checkpoints, figures
 from .attachment import State
+from .compressed import CompressAttachment
 from .parts import Parts
 from .policy import Options, Policy
 
 KEY = "tersum"  # the key in a checkpoint; further trained parts use "tersum1" and so on
 _KEYS = rf"{KEY}\d*"
+
+
+def _refuse_moving_averages(trainer: Any) -> None:
+    """Raises ValueError if a callback would save a moving average of one rank's weights."""
+    names = {base.__name__ for callback in trainer.callbacks for base in type(callback).__mro__}
+    if found := names & {"StochasticWeightAveraging", "WeightAveraging"}:
+        raise ValueError(
+            f"{min(found)} keeps a moving average of each rank's own weights, which differ under a "
+            "sync method: remove that callback, or use a compressor instead"
+        )
 
 
 def _logged_step(trainer: Any) -> int:
@@ -67,6 +79,7 @@ class Events:
     """
 
     _logging: _Logging | None = None
+    _save_checkpoint: Callable[..., None] | None = None  # the Trainer's own, under sync()
 
     def __init__(self, options: Options) -> None:
         """Stores the options. The model is set up only at the first training batch."""
@@ -127,12 +140,18 @@ class Events:
         if loaded is not None:
             firsts = [state for of_model in loaded.values() for state in of_model[:1]]
             checkpoints.note_resume(wrapped_in(trainer.strategy.model).values(), firsts)
+        if self._options.sync:
+            _refuse_moving_averages(trainer)
         self._parts = Parts(trainer.strategy.model, trainer.optimizers, self._policy())
+        if self._options.sync and self._save_checkpoint is None:
+            # No hook runs before Lightning reads the weights, and none at all with weights_only.
+            self._save_checkpoint = trainer.save_checkpoint
+            trainer.save_checkpoint = self._average_and_save
         self._logging = _Logging(trainer, self._parts)
         for index, attachment in enumerate(self._parts.attachments):
             if loaded is None:
                 return
-            if attachment.is_saved_by_engine:
+            if isinstance(attachment, CompressAttachment) and attachment.is_saved_by_engine:
                 attachment.catch_up(trainer.ckpt_path)
             elif states := loaded.get(f"{KEY}{index or ''}"):
                 attachment.load(states)
@@ -143,6 +162,13 @@ class Events:
         """Gives this rank's bytes, waiting and noise to the loggers, every log_every_n_steps."""
         if self._logging is not None:
             self._logging.end_batch(trainer)
+
+    def _average_and_save(self, *args: Any, **kwargs: Any) -> None:
+        """Stands in for Trainer.save_checkpoint(), which Lightning requires on all ranks."""
+        assert self._save_checkpoint is not None
+        if self._parts is not None:
+            self._parts.before_save()
+        self._save_checkpoint(*args, **kwargs)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Gathers all ranks' Tersum states into rank 0's `checkpoint`, which Lightning writes.
@@ -168,3 +194,5 @@ class Events:
         if self._parts is not None:
             self._parts.stop_watching()
             self._parts.finish()
+        if self._save_checkpoint is not None:
+            trainer.save_checkpoint, self._save_checkpoint = self._save_checkpoint, None

@@ -189,6 +189,11 @@ class Parts:
                 total[name] += counters.get(name, 0) if name.endswith("_bytes") else 0
         return total
 
+    def before_save(self) -> None:
+        """Averages the weights under sync(), before a trainer saves them. Call it on all ranks."""
+        for attachment in self.attachments:
+            attachment.before_save()
+
     def finish(self) -> None:
         """Applies pending optimizer steps, or averages the weights under sync(), for each module.
 

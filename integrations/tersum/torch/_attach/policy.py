@@ -164,6 +164,17 @@ class Options:
         return words + ", overlapped" * self.overlap
 
 
+def sync_refusal(method: str) -> ValueError:
+    """Returns the error for a sync method in a program whose saves Tersum cannot foresee."""
+    return ValueError(
+        "TERSUM_TORCH_SYNC and sync= work only under the Trainer of Transformers or Lightning. "
+        "Elsewhere Tersum cannot tell when the program saves, so a checkpoint would have the "
+        "weights of only one rank. Remove the setting, and add these lines to the program:\n"
+        f'    sync = tersum.torch.sync(model, optimizer, "{method}")  # before the first step\n'
+        "    sync.average()  # on all ranks, before each save and after the last step"
+    )
+
+
 Options.__module__ = f"{__package__}.options"  # Pickles keep the name of earlier releases.
 
 

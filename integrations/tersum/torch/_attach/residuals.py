@@ -12,14 +12,14 @@ from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
 from . import boundary, checkpoints
 from .attachment import Attachment
-from .average import resume
+from .compressed import CompressAttachment
 from .records import record_of
 
 
-def carrier_of(attachment: Attachment) -> carrier.Carrier:
+def carrier_of(attachment: CompressAttachment) -> carrier.Carrier:
     """Makes optimizers save the state of a model that has been taken over. It may be collective."""
     options, record = attachment.options, record_of(attachment.model())
-    made = carrier.Carrier(attachment, bool(options.sync), options.is_dense)
+    made = carrier.Carrier(attachment, options.is_dense)
     made.is_exact = True  # A resume from rank 0's file alone is then bitwise identical.
     made.on_fetched = lambda size: record.counters.update(fetched=size)
     return made
@@ -30,12 +30,6 @@ def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) 
     if any(one.has_state for one in carrier.carriers()):
         boundary.cross()  # An error must not silently cost a checkpoint its residuals.
     carrier.on_save(state, optimizer)
-
-
-def on_load(_: None, optimizer: Optimizer, state_dict: Any) -> None:
-    """Keeps Tersum's part of the state that an optimizer has loaded."""
-    entry.on_load(None, optimizer, state_dict)
-    resume.announce_load(optimizer)
 
 
 def catch_up(living: list[Any]) -> None:
@@ -80,15 +74,3 @@ def warn_if_loaded_directly(attachment: Attachment, optimizer: Any) -> None:
     parameters = parameters_of(inner) if entry.reloaded and isinstance(inner, Optimizer) else []
     if attachment.has_state and any(one in entry.reloaded for one in parameters):
         attachment.resume_without("only the engine's save_checkpoint() saves them")
-
-
-def load_own_weights(model: Any, method: str) -> None:
-    """Restores this rank's own weights under sync(), before a DDP model's first forward pass.
-
-    They come from a state that an optimizer has loaded, if that was saved with the same rank, world
-    size and sync() `method`. All ranks call it.
-    """
-    expected = model.process_group.rank(), model.process_group.size(), method
-    states = [state for one in all_parameters(model) for state in entry.loaded.get(one, ())]
-    found = (one["own"] for one in states if (one["rank"], one["size"], one["sync"]) == expected)
-    resume.load_own_weights(model, next(found, None))

@@ -1,4 +1,4 @@
-"""Saves and restores one model's residuals, or the state of its sync(), with its optimizer's."""
+"""Saves and restores one model's residuals with its optimizer's."""
 
 from __future__ import annotations
 
@@ -20,11 +20,6 @@ from .._gradients.tap import all_parameters
 from .._wrappers import parameters_of
 from . import entry, replicas
 from .entry import State, require_known_format
-
-_CONTINUED = (
-    "training has continued since optimizer.state_dict(): save it at once, or keep it with "
-    "copy.deepcopy()"
-)
 
 _carriers: weakref.WeakKeyDictionary[Carrier, None] = weakref.WeakKeyDictionary()  # an ordered set
 # For the watch of each model that was handed back, it has the model's rank and number of ranks.
@@ -48,7 +43,7 @@ class Owner(Protocol):
 
     @property
     def handle(self) -> Any:
-        """The object that compress() or sync() has returned."""
+        """The object that compress() has returned."""
 
     @property
     def has_state(self) -> bool:
@@ -57,7 +52,7 @@ class Owner(Protocol):
     def all_gather(self, value: Any) -> list[Any]:
         """Returns the JSON `value` of each of the model's ranks. Collective."""
 
-    def save(self, with_optimizers: bool = True) -> State | str:
+    def save(self) -> State | str:
         """Returns this rank's state, or the reason why it has none."""
 
     def load(self, states: list[State]) -> None:
@@ -65,9 +60,6 @@ class Owner(Protocol):
 
     def complete_load(self) -> None:
         """Completes the loading of a checkpoint. It is collective if there is one."""
-
-    def warn_of_checkpoint(self, reason: str) -> None:
-        """Warns that a checkpoint is being saved without Tersum's state, and why."""
 
     def resume_without(self, reason: str) -> None:
         """Notes that a checkpoint was loaded without Tersum's state. Call it on all ranks."""
@@ -99,10 +91,9 @@ def add_entry(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
         found |= {str(start + index): one for one, index in indices.items() if index is not None}
         start += len(parameters_of(optimizer))
     savers = {key: one.saver() for key, one in found.items()}
-    has_residuals = any(one.has_residuals for one in found.values())
-    is_whole = all(one.has_residuals and one.owner.is_replicated for one in found.values())
+    is_whole = all(one.owner.is_replicated for one in found.values())
     debts = _debts_of(optimizers)
-    entry.add(state, optimizers, debts | savers, has_residuals or bool(debts), is_whole)
+    entry.add(state, optimizers, debts | savers, bool(found or debts), is_whole)
 
 
 def _debts_of(optimizers: Sequence[Optimizer]) -> dict[str, Saver]:
@@ -144,24 +135,22 @@ def release_at_end(fetcher: Any, all_gather: Callable[[Any], list[Any]]) -> _pat
 
 
 class Carrier:
-    """Saves and restores one model's residuals or sync() state within optimizer.state_dict()."""
+    """Saves and restores one model's residuals within optimizer.state_dict()."""
 
-    def __init__(self, owner: Owner, has_sync: bool = False, is_dense: bool = False) -> None:
+    def __init__(self, owner: Owner, is_dense: bool = False) -> None:
         """Makes optimizers save the model's state from now on, unless nothing is compressed.
 
         It is collective for a DDP model with residuals, which rank 0 must be able to fetch.
         """
         self.owner, self.parameters = owner, all_parameters(owner.model())
         self.has_state = owner.has_state  # If not, it saves nothing, and restores the step number.
-        self.has_residuals = self.has_state and not has_sync
         self.is_exact = False  # Rank 0 saves each rank's residuals, even if their sum would do.
         self.on_fetched: Callable[[int], object] = int  # It gets the bytes that have arrived.
         self._last: tuple[Any, list[State]] | None = None  # fetched before the other ranks left
-        self._has_sync, self._forwards, self._has_begun = has_sync, 0, False
+        self._has_begun = False
         self._restoring: list[State] = []  # loaded, and waiting for the other ranks
-        if not has_sync:
-            owner.handle._take_loaded = weakly(self._restorer)
-        if self.has_residuals and owner.is_replicated:
+        owner.handle._take_loaded = weakly(self._restorer)
+        if self.has_state and owner.is_replicated:
             self._offer_state()
         if not is_dense:
             _carriers[self] = None
@@ -197,29 +186,18 @@ class Carrier:
     def _progress(self) -> Any:
         """Returns a value that changes whenever training changes the model's state."""
         handle = self.owner.handle
-        return self._forwards if self._has_sync else handle._boundary.progress(handle._source)
-
-    def _obstacle(self, progress: Any) -> str:
-        """Returns why a state_dict() of the moment `progress` cannot be saved, or "".
-
-        Residuals follow the training, as the optimizer's own tensors in that result do. The state
-        of sync() must not, because it has weights, which would replace those of the checkpoint.
-        """
-        if self.owner.is_closed:
-            return "compression has ended since optimizer.state_dict(): save it at once"
-        return _CONTINUED * (self._has_sync and progress != self._forwards)
+        return handle._boundary.progress(handle._source)
 
     def saver(self) -> Saver:
         """Returns a function that saves the present state, even after the model has been freed."""
-        return functools.partial(self._save, self.owner.handle, self._progress())
+        return functools.partial(self._save, self.owner.handle)
 
-    def _save(self, handle: Any, progress: Any, fetches: bool) -> list[State]:
-        """Returns the states that this rank should write. If it has none, it warns.
-
-        progress: The result of _progress() when state_dict() was called.
-        """
-        if reason := self._obstacle(progress):
-            return self._without(reason)
+    def _save(self, handle: Any, fetches: bool) -> list[State]:
+        """Returns the states that this rank should write. If it has none, it warns."""
+        if self.owner.is_closed:
+            return self._without(
+                "compression has ended since optimizer.state_dict(): save it at once"
+            )
         if self._restoring:
             return list(self._restoring)
         if self._last is not None and not handle._boundary.has_continued(
@@ -230,10 +208,7 @@ class Carrier:
 
     def _without(self, reason: str) -> list[State]:
         """Warns that a checkpoint is being saved without this model's state, and returns none."""
-        if self.has_residuals:
-            boundary.warn_of_checkpoint(reason)
-        elif not self.owner.is_closed:
-            self.owner.warn_of_checkpoint(reason)
+        boundary.warn_of_checkpoint(reason)
         return []
 
     def _read(self, handle: Any, fetches: bool) -> list[State]:
@@ -241,7 +216,7 @@ class Carrier:
 
         def read() -> list[State] | str:
             """Returns the states, or why there are none."""
-            if isinstance(own := self.owner.save(False), str):
+            if isinstance(own := self.owner.save(), str):
                 return own
             if not (fetches and self.owner.is_replicated and replicas.has_residuals(own)):
                 return [own]
@@ -254,7 +229,7 @@ class Carrier:
                 self.on_fetched(size * (self.owner.size - 1))
             return states
 
-        found = handle._boundary.read(handle._source, read) if self.has_residuals else read()
+        found = handle._boundary.read(handle._source, read)
         return self._without(found) if isinstance(found, str) else found
 
     def _take_loaded(self) -> list[State] | None:
@@ -295,7 +270,7 @@ class Carrier:
             return "the ranks have saved in different steps"
         if owner.is_replicated and any(with_residuals):
             chosen, missing = replicas.hand_out(_groups.backend_of(owner.group), states or [])
-            if missing and owner.is_first and self.has_residuals and replicas.has_state(chosen):
+            if missing and owner.is_first and self.has_state and replicas.has_state(chosen):
                 boundary.warn_of_resume(missing, "some residuals of compression")
             return chosen
         if all(map(any, zip(own, whole, strict=True))):
@@ -346,15 +321,11 @@ class Carrier:
         self._restoring = loaded or []
         return functools.partial(self._restore, loaded)
 
-    def before_forward(self) -> None:
-        """Notes a forward pass with gradients. The first call restores what has been loaded.
+    def restore_loaded(self) -> None:
+        """Restores what was loaded before the launcher attached to the model. Collective.
 
-        That call is collective. Later loads wait for the vote of the next exchange, but sync() has
-        none. Only the launcher calls it.
+        Later loads wait for the vote of the next exchange.
         """
-        if self in _carriers and (self._has_sync or not self._has_begun):
-            loaded = self._take_loaded()
-            if loaded is not None or not self._has_begun:
-                self._restore(loaded)
+        if self in _carriers:
+            self._restore(self._take_loaded())
         self._has_begun = True
-        self._forwards += 1

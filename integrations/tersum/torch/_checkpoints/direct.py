@@ -62,7 +62,7 @@ class Residuals:
         """Returns the JSON `value` of each of the model's ranks. Collective."""
         return _groups.gather(self.handle._backends, value)
 
-    def save(self, with_optimizers: bool = True) -> State | str:
+    def save(self) -> State | str:
         """Returns this rank's state as the launcher saves it, or the reason why it has none."""
         reducer = self.handle
         head = {"format": FORMAT, "rank": self.rank, "size": self.size, "sync": ""}
@@ -82,10 +82,6 @@ class Residuals:
 
     def complete_load(self) -> None:
         """Does nothing, since load() leaves nothing to do."""
-
-    def warn_of_checkpoint(self, reason: str) -> None:
-        """Warns that a checkpoint is being saved without the residuals, and why."""
-        boundary.warn_of_checkpoint(reason)
 
     def resume_without(self, reason: str) -> None:
         """Warns on the first rank that a checkpoint was loaded without the residuals."""

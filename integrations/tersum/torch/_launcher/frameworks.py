@@ -43,8 +43,8 @@ def _watch_accelerate() -> None:
     """Patches Accelerate, once it is imported, so that checkpoints include Tersum's state.
 
     That covers save_state() and load_state() for the wrapped models from Accelerator.prepare(). DDP
-    models without sync() are left out. They keep the state in the optimizer's state dict, because
-    programs may call save_state() on one rank only.
+    models are left out. They keep the state in the optimizer's state dict, because programs may
+    call save_state() on one rank only.
     """
 
     in_files: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
@@ -52,7 +52,7 @@ def _watch_accelerate() -> None:
     def find(accelerator: Any, loaded: str | None) -> list[Attachment]:
         """Returns the Attachments of the Accelerator's models, but for those that are left alone.
 
-        It first applies compress() or sync() to any that lacks one, which is collective. A save
+        It first applies compress() to any that lacks one, which is collective. A save
         skips the undecided models behind the last trained one, such as a teacher. They have no
         state, and do not change the numbers of the others' files.
 
@@ -72,13 +72,13 @@ def _watch_accelerate() -> None:
     def prepared(result: Any, accelerator: Any, /, *_: Any, **__: Any) -> None:
         """Makes the checkpoints of `accelerator` include Tersum's state for the models in `result`.
 
-        It skips unwrapped models, DDP models without sync(), and those that are included already.
+        It skips unwrapped models, DDP models, and those that are included already.
 
         result: What Accelerator.prepare() has just returned.
         """
         for model in map(unwrap_model, result if isinstance(result, (tuple, list)) else [result]):
             kind = kind_of(model)
-            if not kind.wraps(model) or (kind.is_replicated and not policy.launched.options.sync):
+            if not kind.wraps(model) or kind.is_replicated:
                 continue
             if record_of(model).is_saved_by_framework:
                 continue

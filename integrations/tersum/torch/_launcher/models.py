@@ -15,7 +15,7 @@ from .._attach.kinds import KINDS, Listeners, kind_of
 from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
 from .._attach.states import Event, State
-from .._checkpoints import carrier
+from .._checkpoints import carrier, entry
 from .site._tersum_imports import after_import
 
 
@@ -63,8 +63,8 @@ def _before_forward(model: Any) -> None:
             return
     elif not (kind.can_train() and _note_pass(model)):
         return
-    if not (launched.chooses or kind.owns_step):
-        kind.start_by_hand(_start, bool(launched.options.sync))
+    if not (launched.chooses or launched.options.sync or kind.owns_step):
+        kind.start_by_hand(_start)
     elif kind.must_start_in_forward():
         _start(model)
     else:
@@ -108,7 +108,7 @@ def listen(
     """
     is_optional = is_optional or policy.launched.may_leave_alone
     # Asked for by name, Tersum must see a model even at the price of a graph break.
-    only_looks = is_optional or patch not in (_patches.DDP_FORWARD, _patches.BEFORE_STEP)
+    only_looks = is_optional or patch is not _patches.DDP_FORWARD
 
     def add() -> None:
         """Installs the patch."""
@@ -122,21 +122,19 @@ def watch() -> None:
     """Patches the optimizers and each framework, to apply the launcher's policy to each model."""
     launched = policy.launched
     listen(_patches.NEW_OPTIMIZER, _on_optimizer)
-    listen(_patches.LOADED_OPTIMIZER, residuals.on_load)
-    listen(_patches.SELF_LOADED_OPTIMIZER, residuals.on_load)
+    listen(_patches.LOADED_OPTIMIZER, entry.on_load)
+    listen(_patches.SELF_LOADED_OPTIMIZER, entry.on_load)
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
-    on = Listeners(_before_forward, _note_pass, _start, functools.partial(driver.tell, launched))
+    on = Listeners(_before_forward, _start, functools.partial(driver.tell, launched))
     for kind in KINDS:
         for patches in kind.patches(on, launched), kind.gather_patches(_before_gather):
             for patch, listener in patches.items():
                 listen(patch, listener, kind.package, patch in kind.optional_patches)
-    if launched.options.sync or launched.options.choice.can_keep_state:
+    if not launched.options.sync and launched.options.choice.can_keep_state:
         listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
         for patch, listener in carrier.DISTRIBUTED_LISTENERS.items():
             listen(patch, listener, is_optional=True)
-    # Only residuals follow a loss scale. In scaler.scale(model(x)), Python looks scale() up before
-    # the model is taken over.
-    if not launched.options.sync and launched.options.choice.can_keep_state:
+        # In scaler.scale(model(x)), Python looks scale() up before the model is taken over.
         listen(_patches.LOSS_SCALE, first_pass.note_scaler)
         listen(_patches.SHARDED_LOSS_SCALE, first_pass.note_scaler)

@@ -18,6 +18,8 @@ from .._elastic.job import job_of
 from .._errors import as_in_pytorch
 from .._groups import Members, all_gather_bytes, backend_of
 from .._wrappers import parameters_of, unwrap_optimizer
+from . import attached as _attached
+from . import own as _own
 from . import rules as _rules
 from . import shards as _shards
 from . import state as _state
@@ -75,7 +77,6 @@ class Sync:
         self._ignored: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._touched: list[Part] = []  # the parts that the current step updates
         self._may_have_ended = False  # average() was the last call
-        self.written: Any = None  # the launcher's WrittenAverage, which follows the steps
         self._setup_bytes = communicator.sent_bytes  # sent by the checks above
 
     # ---- optimizers and their parts ----
@@ -274,8 +275,6 @@ class Sync:
         """
         self._members.require_same()
         self._may_have_ended = False
-        if self.written:
-            self.written.before_step()
         self._all_reduces.check()
         self._check_optimizer(optimizer)
         self._take_loads(optimizer)
@@ -315,8 +314,6 @@ class Sync:
                 self._rounds.end_step(part)
         self._mark(self._touched)
         self.local_gradients.after_step()
-        if self.written:
-            self.written.weights.after_step(self._rounds.parts, self._loads.samples)
 
     # ---- what users call ----
 
@@ -335,8 +332,6 @@ class Sync:
                 torch.save(model.state_dict(), "model.pt")
         """
         self._members.require_same()
-        if self.written:
-            self.written.before_average()
         self._loads.changed()  # This forgets restored weights, before averaging changes them.
         for part in self._rounds.parts:
             part.note_loaded(set())
@@ -408,13 +403,24 @@ class Sync:
         return own
 
     @as_in_pytorch
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: Any) -> None:
         """Restores a result of state_dict(). Call it on all ranks, after loading the model.
 
         If the ranks have saved in different steps, statistics() then gives the highest on all.
+        `state` may also come from a job that used TERSUM_TORCH_SYNC or an adapter's sync=. Pass the
+        saved optimizer state, the content of this rank's tersum_state_RANK.pt, or the entry
+        "tersum" of a Lightning or Fabric checkpoint. This also restores the rank's own weights.
+
         Raises ValueError if the state lacks this rank, or if the model's weights are not those that
         this rank had when the state was saved.
         """
+        if candidates := _attached.states_in(state):
+            backend = backend_of() if self._is_sharded else self._backend
+            if (found := _attached.own_state(candidates, backend)) is None:
+                return
+            prefix, module = _attached.inner_module(self.model)
+            _own.load(module, list(self._steps), found["own"])
+            state = _state.with_prefix(found["rounds"], prefix)
         _state.load(self._rounds, state, self._key, self._named(), self._first)
         _shards.reshard(self.model)
         self._loads.clear()

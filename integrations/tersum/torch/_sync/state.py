@@ -92,6 +92,17 @@ def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
     return result
 
 
+def with_prefix(state: dict[str, Any], prefix: str) -> dict[str, Any]:
+    """Returns a result of save() in which all parameter names begin with `prefix`."""
+    result = dict(state)
+    for key, entry in state.items():
+        if entry:  # A rank that could not save has an empty entry.
+            parts, *rest = entry
+            names = {name: prefix + name for part in parts for name in part["names"]}
+            result[key] = ([_with_names(part, names) for part in parts], *rest)
+    return result
+
+
 def _outline(entry: tuple[Any, ...] | None) -> dict[str, Any]:
     """Returns what the ranks must compare of an entry. It is empty if that has no step counts."""
     parts, _, steps_per_round = entry or ((), None, None)

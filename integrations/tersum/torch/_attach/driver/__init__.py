@@ -27,6 +27,7 @@ from ..._weights.untrained import gatherer_of
 from ..._wrappers import unwrap_model
 from .. import boundary, first_pass, residuals, states
 from ..attachment import attachment_of
+from ..compressed import CompressAttachment
 from ..kinds import kind_of
 from ..lines import ending, reasons, unwrapped
 from ..optimizer_state import optimizers_of
@@ -186,16 +187,16 @@ def start(policy: Policy, model: Any) -> None:
         take_over(model, policy, [])
         return
     take_over(model, policy)
-    if record.state is not State.TAKEN or (attachment := attachment_of(model)) is None:
+    attachment = attachment_of(model)
+    if record.state is not State.TAKEN or not isinstance(attachment, CompressAttachment):
         return
     if not record.is_saved_by_framework:
         if ranks := _marks.without_launcher(attachment.groups):  # They would have no Carrier.
             raise _marks.NoLauncherError.of(ranks)
         actions.carriers[model] = residuals.carrier_of(attachment)
-        actions.carriers[model].before_forward()
+        actions.carriers[model].restore_loaded()
     attachment.complete_load()
-    if not policy.options.sync:
-        attachment.handle._before_forward()
+    attachment.handle._before_forward()
 
 
 def follow_pass(model: Any, policy: Policy) -> None:
@@ -205,8 +206,6 @@ def follow_pass(model: Any, policy: Policy) -> None:
         tell(policy, model, Event.PRIVATE)
     if record_of(model).state is State.TAKEN:
         boundary.cross()
-        if model in actions.carriers:
-            actions.carriers[model].before_forward()
     elif policy.chooses and residuals.has_loaded():
         residuals.release(model)  # or later checkpoints would pass that state on
     ending.before_pass(model)

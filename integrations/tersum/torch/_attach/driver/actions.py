@@ -7,6 +7,7 @@ model's state is to change, and all of a model's ranks call those that may do so
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import threading
 import weakref
@@ -27,13 +28,15 @@ from ..._votes import Objection, Withdrawal
 from ..._weights import spec_of, untrained
 from ..._wrappers import reshard
 from .. import boundary, optimizer_state, records, residuals
-from ..attachment import Attachment, attachment_of
+from ..attachment import attachment_of
+from ..compressed import CompressAttachment
 from ..estimates.choices import BACKEND, NONE
 from ..kinds import is_first_rank, kind_of
 from ..lines import ending
-from ..policy import AUTO, Options, Policy
+from ..policy import AUTO, Options, Policy, sync_refusal
 from ..records import record_of
 from ..states import Action, Notes, State
+from ..synced import SyncAttachment
 from . import decision
 
 Groups = list[dist.ProcessGroup]
@@ -94,17 +97,14 @@ def _list(model: Any, _: Policy, reason: str) -> None:
     ending.list_model(record, reason, kind.shard_groups() if record.has_scored else kind.groups())
 
 
-def _note_pass(model: Any, policy: Policy, _: None) -> None:
+def _note_pass(model: Any, *_: Any) -> None:
     """Notes that a model has begun to run.
 
-    For DDP under sync(), the first call also restores this rank's own weights from a checkpoint. It
-    raises ValueError if only some ranks have sync(), since only the others broadcast buffers.
+    For DDP, the first call raises ValueError if only some ranks have TERSUM_TORCH_SYNC.
     """
     record, kind = record_of(model), kind_of(model)
     if kind.is_replicated and not record.thread:
         _agreement.require_same_start(kind.groups()[0], "sync")
-        if policy.options.sync:
-            residuals.load_own_weights(model, policy.options.sync)
     record.thread = threading.get_native_id()
 
 
@@ -270,7 +270,8 @@ def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
             record.resumed = record.loaded.note.get("compressor") if record.loaded.note else ""
         elif not record.is_saved_by_framework:
             residuals.note_resume(model)
-        if outcome := _choose(model, policy, True, lambda one: Attachment(model, optimizers, one)):
+        set_up = functools.partial(CompressAttachment, model, optimizers)
+        if outcome := _choose(model, policy, True, set_up):
             return outcome
         plan = record.plan
         assert plan is not None
@@ -288,7 +289,9 @@ def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
 
 def _attach(model: Any, optimizers: Sequence[Any], options: Options, state: State) -> Outcome:
     """Sets a model up with the given options. Under the launcher, a trial serves the lines."""
-    attachment = Attachment(model, optimizers, options)
+    attachment = (SyncAttachment if options.sync else CompressAttachment)(
+        model, optimizers, options
+    )
     if not _patches.EXIT.is_active:
         return Outcome(state)
     record_of(model).plan = decision.plan_of(attachment)
@@ -297,6 +300,8 @@ def _attach(model: Any, optimizers: Sequence[Any], options: Options, state: Stat
 
 def _set_up(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
     """Takes over a trained model as the launcher's variables say."""
+    if policy.options.sync and named is None:  # No trainer announces the program's saves.
+        raise sync_refusal(policy.options.sync)
     with _training(model, policy.options, named) as optimizers:
         for group in kind_of(model).groups():
             _agreement.require_same_start(group, "auto")
@@ -332,12 +337,13 @@ def _reopen(model: Any, *_: Any) -> Outcome:
 def _hand_back(model: Any) -> None:
     """Does what _tear_down() does, and lets the next optimizer steps deliver the residuals."""
     attachment = attachment_of(model)
-    if attachment is None or attachment.options.sync or attachment.handle._cleared is None:
+    if not isinstance(attachment, CompressAttachment) or attachment.handle._cleared is None:
         _tear_down(model)
         return
     reducer = attachment.handle
     if not _devices.is_capturing():
         reducer._follow_loads()
+    assert reducer._cleared is not None
     _owing[model] = reducer._cleared
     handed_back[reducer._cleared] = attachment.rank, attachment.size
     _owing[model].hand_back(lambda: _tear_down(model))

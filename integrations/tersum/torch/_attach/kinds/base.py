@@ -42,7 +42,6 @@ class Listeners(NamedTuple):
     """The launcher's functions that a framework's patches call. Each gets the outermost model."""
 
     forward: Callable[[Any], None]  # A forward pass is about to run, maybe on this rank alone.
-    note_pass: Callable[[Any], bool]  # It notes a pass, or returns False for the program's model.
     start: Callable[[Any], None]  # All ranks are here, and the model is trained.
     tell: Callable[..., Action]  # It gets any other Event, and the detail of that.
 
@@ -175,7 +174,7 @@ class Kind:
         """
         return self.will_gather()
 
-    def start_by_hand(self, start: Callable[[Any], object], is_sync: bool) -> None:
+    def start_by_hand(self, start: Callable[[Any], object]) -> None:
         """Calls or schedules start(model) before a forward pass, if nothing is to be chosen."""
         start(self.model)
 

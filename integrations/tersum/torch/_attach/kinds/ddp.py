@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -20,9 +19,7 @@ from ... import _agreement, _marks
 from ..._compress import is_compressed, reducer_of
 from ..._gradients import tap as _tap
 from ..._gradients.parallel import outside_of
-from ..._gradients.tap import all_parameters, communicate, switch_of, tap_of
-from .. import records
-from ..optimizer_state import optimizers_of
+from ..._gradients.tap import communicate, switch_of, tap_of
 from ..policy import Policy
 from ..records import record_of
 from ..sizes import GradientSizes
@@ -73,57 +70,15 @@ def _at_first_bucket(model: Any, start: Start) -> None:
     tap.on_bucket = first
 
 
-def _start_keeping_buffers(model: Any, start: Start) -> None:
-    """Calls start(model), and then restores the model's buffers.
-
-    `start` calls sync(), which may overwrite this rank's buffers. The model has already run forward
-    passes, before which DDP synchronized the buffers, so each rank keeps its own updates.
-    """
-    buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
-    start(model)
-    for buffer, own in buffers:
-        buffer.data.copy_(own)
-
-
-def _after_first_gradients(model: Any, start: Start) -> None:
-    """Arranges for start(model) to run once, at the end of the model's next backward pass.
-
-    Changes that `start` makes to the model's buffers are undone.
-    """
-    reference = weakref.ref(model)
-
-    def at_end() -> None:
-        """Calls start(model), if the model is still alive, and restores its buffers."""
-        if (model := reference()) is not None:
-            _start_keeping_buffers(model, start)
-
-    def first(_: torch.Tensor) -> None:
-        """Schedules at_end() for the end of this backward pass, and removes all these hooks."""
-        if hooks:
-            _torch_private.after_backward(at_end)
-        while hooks:
-            hooks.pop().remove()
-
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    hooks = [parameter.register_post_accumulate_grad_hook(first) for parameter in trained]
-
-
-def start_in_backward(model: Any, start: Start, is_sync: bool) -> None:
-    """Arranges for start(model) to be called once, in a DDP model's next backward pass.
+def start_in_backward(model: Any, start: Start) -> None:
+    """Arranges for start(model) to be called once, just before DDP reduces its first bucket.
 
     Call it before each forward pass with gradients, until that has happened. Only the first call's
     `start` counts.
-
-    is_sync: True if `start` calls sync(): DDP's all-reduce and buffer broadcast are turned off now,
-        and `start` runs at the end of the backward pass. False if it calls compress(): it runs just
-        before DDP reduces its first bucket.
     """
-    if is_sync:
-        model.require_backward_grad_sync = model.require_forward_param_sync = False
-    else:
-        tap_of(model).watch_order().arrived.clear()
+    tap_of(model).watch_order().arrived.clear()
     if model not in _scheduled:
-        (_after_first_gradients if is_sync else _at_first_bucket)(model, start)
+        _at_first_bucket(model, start)
         _scheduled.add(model)
 
 
@@ -200,27 +155,6 @@ def _before_join(on: Listeners, launched: Policy, model: Any, /, *_: Any, **__: 
         on.forward(model)
 
 
-def _due_for_sync(optimizer: Any, has_closure: bool) -> list[Any]:
-    """Returns the DDP models that `optimizer` updates, and that must get sync() before its step.
-
-    A model qualifies if it has run a forward pass with gradients, or if the step has a closure:
-    sync() must see the start of a step, and a closure runs forward and backward only after that.
-    """
-    undecided = [(one, its) for one, its in list(records.living.items()) if not its.is_decided]
-    found = [one for one, its in undecided if Ddp.wraps(one) and (its.thread or has_closure)]
-    return [one for one in found if optimizers_of(all_parameters(one), [optimizer])]
-
-
-def _before_step(on: Listeners, optimizer: Any, arguments: Any, keywords: Any) -> None:
-    """Applies sync() to the DDP models for which that is due before this step. Collective."""
-    has_closure = bool(any(arguments[1:2]) or keywords.get("closure"))
-    if _due_for_sync(optimizer, has_closure):
-        gc.collect()  # Then no rank has an earlier wrapper that the program has dropped.
-        for model in filter(on.note_pass, _due_for_sync(optimizer, has_closure)):
-            model.require_backward_grad_sync = False
-            _start_keeping_buffers(model, on.start)
-
-
 class Ddp(Kind):
     """Reads a DDP model. It reduces the parameters that were trainable when it was made."""
 
@@ -235,11 +169,8 @@ class Ddp(Kind):
         found: Patches = {
             _patches.NEW_DDP: functools.partial(_on_ddp, on),
             _patches.DDP_FORWARD: lambda model, /, *_, **__: on.forward(model),
+            _patches.DDP_JOIN: functools.partial(_before_join, on, launched),
         }
-        if launched.options.sync:
-            found[_patches.BEFORE_STEP] = functools.partial(_before_step, on)
-        else:
-            found[_patches.DDP_JOIN] = functools.partial(_before_join, on, launched)
         if launched.chooses or not launched.options.is_dense:
             found[_patches.DDP_HOOK] = functools.partial(register, on, launched)
         return found
@@ -257,10 +188,8 @@ class Ddp(Kind):
     def defers_gradients(self) -> bool:
         return not self.model.require_backward_grad_sync
 
-    def start_by_hand(self, start: Start, is_sync: bool) -> None:
-        # One rank may run alone under no_sync(), so then the optimizer's step starts sync().
-        if not (is_sync and self.defers_gradients()):
-            start_in_backward(self.model, start, is_sync)
+    def start_by_hand(self, start: Start) -> None:
+        start_in_backward(self.model, start)
 
     @contextlib.contextmanager
     def before_backward(self) -> Iterator[None]:
