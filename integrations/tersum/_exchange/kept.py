@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import ctypes
 import math
+import weakref
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from .._arrays import Array, view
@@ -45,6 +46,8 @@ class KeptExchange(MarkedExchange):
     """
 
     _submitting: Mapping[int, Array] | None = None
+    _setup: tuple[weakref.ref[Communicator], Options]  # the other arguments of the last replan()
+    _marked: tuple[Any, ...] | None = None  # from owe_marked_state()
 
     def __init__(self) -> None:
         """Starts without gradients. replan() provides them."""
@@ -97,7 +100,7 @@ class KeptExchange(MarkedExchange):
         )
         handle, arguments = self._handle, (table, len(table), ctypes.byref(chosen))
         call("exchange_replan", handle, communicator.handle, *arguments)
-        self.gradients = list(gradients)
+        self.gradients, self._setup = list(gradients), (weakref.ref(communicator), options)
         self.payloads_wait = options.payloads_wait and bool(
             get("exchange_let_payloads_wait", handle, ctypes.c_int)
         )
@@ -271,7 +274,37 @@ class KeptExchange(MarkedExchange):
         while found := {i: values for i in asked if (values := self._take_owed(i))}:
             updates.append({self.gradients[i].name: values for i, values in found.items()})
             asked = {index: asked[index] for index in found}
+        if (marked := self._marked) is not None:
+            self._marked, (add, *state) = None, marked
+            for update in self._owed_by(*state):
+                for name, values in update.items():
+                    add(updates[0][name], values)
         return updates
+
+    def owe_marked_state(self, add: Callable[[bytearray, bytearray], object]) -> None:
+        """Lets the next drop_state() include what was owed at mark(), through add(result, that)."""
+        if self.remembers:
+            self._marked = add, self.save_committed(), self.velocities(commits=False)
+
+    def _owed_by(self, saved: Saved, velocities: Any) -> list[dict[str, bytearray]]:
+        """Returns what drop_state() would have returned in an earlier state. Collective."""
+        (communicator, options), other = self._setup, KeptExchange()
+        living = communicator()
+        assert living is not None
+        other.replan(living, self.gradients, options._replace(is_probe=True, fetchable=False))
+        try:
+            other.load([saved])
+            for index, gradient in enumerate(self.gradients):
+                if (values := velocities.get(gradient.name)) is not None:
+                    call(
+                        "exchange_set_velocity",
+                        other._handle,
+                        index,
+                        view(values, "values").pointer,
+                    )
+            return other.drop_state()
+        finally:
+            other.close()
 
     def _take_owed(self, index: int) -> bytearray | None:
         """Returns the next addend to a gradient after drop_state(), if there is one."""

@@ -14,6 +14,12 @@ LACKS_MARK = (
 )
 
 
+DROPS_STATE = (
+    "tersum: this model goes on without error feedback, and may send more bytes, because %s. "
+    "preset:lean suits any loop"
+)
+
+
 class MarkedExchange:
     """The library's exchange, as far as it knows which steps the program has used."""
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from .. import _devices, _optimizers, _patches, _torch_private
+from .._exchange.marks import DROPS_STATE
 from .._output import Log
 from .delivery import Delivery
 from .evidence import Evidence, Reason
@@ -52,7 +53,7 @@ class LoopWatch:
         self.is_new_pass = True  # A backward pass has been started since judge().
         self._calm = 0  # the updates since the start or the last undone pass
         self._ever_cleared: set[int] = set()
-        self._was_absent = self._sees_rewrites = False
+        self._was_absent = False
         self._is_handed_back = False  # No further pass is exchanged, so none calls judge().
         for optimizer in optimizers:
             _optimizers.note(optimizer)
@@ -62,6 +63,9 @@ class LoopWatch:
         self._undo.callback(_optimizers.follow())
         self._listen(_patches.SCALED_STEP, self._evidence.note_scaled_step)
         self._listen_to_loop()
+        for patch in _patches.REWRITES:
+            if patch.exists:
+                self._listen(patch, self.note_rewrite)
 
     def _listen_to_loop(self) -> None:
         """Follows backward passes and optimizer steps, until close()."""
@@ -112,27 +116,27 @@ class LoopWatch:
 
         A front end must call it only if it writes them after autograd has returned.
         """
-        if self._delivery is not None or (self.has_state and self._evidence.minds_writes):
-            with _torch_private.outside_of_transforms(), torch.no_grad():
-                if self._delivery is not None:
-                    self._delivery.after_pass()
-                else:
-                    self._listen_to_rewrites()
-                    self._evidence.remember_gradients()
+        with _torch_private.outside_of_transforms(), torch.no_grad():
+            if self._delivery is not None:
+                self._delivery.after_pass()
+            elif self.has_state:
+                self._evidence.remember_gradients()
+                self._evidence.factors.after_pass()
 
-    def _listen_to_rewrites(self) -> None:
-        """Patches the functions that may write to gradients. Most loops never need that."""
-        if not self._sees_rewrites:
-            self._sees_rewrites = True
-            for patch in (one for one in _patches.REWRITES if one.exists):
-                self._listen(patch, self.note_rewrite)
+    def note_arrival(self, parameters: Iterable[Tensor]) -> None:
+        """Notes that these parameters, whose gradients were in flight, now have their averages."""
+        if self.has_state:
+            self._evidence.factors.note_arrival(parameters)
 
     @torch.no_grad()
     def note_rewrite(self, is_done: bool) -> None:
         """Notes that PyTorch begins or has ended to clip or unscale gradients."""
-        if self.has_state and is_done:
+        if not self.has_state or _devices.is_capturing():
+            return
+        self._evidence.factors.note_rewrite(is_done)
+        if is_done:
             self._evidence.remember_gradients()
-        elif self.has_state:
+        else:
             self._evidence.check_writes()
 
     @contextlib.contextmanager
@@ -267,7 +271,7 @@ class LoopWatch:
                 self._evidence.doubts.clear()
                 if Way.DROP in verdict.ways.values():
                     raise Doubt(Reason.NO_ROOM.value)
-                self.drop_state(verdict.doubt.value)
+                self.drop_state(verdict.doubt.value, verdict.has_marked_state)
         finally:
             self._begin_pass(verdict.kept)
         return undone
@@ -288,22 +292,29 @@ class LoopWatch:
         self._parts.undo(verdict.ways, verdict.is_whole)
         return passes if verdict.is_whole and verdict.is_exact else 0
 
-    def drop_state(self, reason: str) -> None:
+    def _agree_on_factors(self, own: list[float | None]) -> list[float | None]:
+        """Returns the factors that a rank has measured. Replicas have all measured the same."""
+        return own
+
+    def drop_state(self, reason: str, has_marked_state: bool = False) -> None:
         """Lets the model go on without state, and says so if there is a `reason`. Collective.
 
         Raises Doubt if a compressor defines the update.
+
+        has_marked_state: Whether all ranks still have the residuals from before the last step.
         """
         if not self._parts.can_drop_state():
             raise Doubt(reason)
         evidence = self._evidence
         held = evidence.held(range(len(self._parts.parameters)))
-        self._delivery, self.has_state = Delivery(self._parts, held, evidence.outer), False
+        previous, last = self._agree_on_factors([evidence.factors.previous, evidence.factors.last])
+        if has_marked_state and previous and last and reason == Reason.RESCALED.value:
+            # The last step has applied the earlier residuals with its own factor, not with theirs.
+            self._parts.owe_marked_state(previous / last - 1)
+        self._delivery = Delivery(self._parts, held, evidence.outer, last or 1.0)
+        self.has_state = False
         if self._is_first and reason:
-            Log().warning(
-                "tersum: this model goes on without error feedback, and sends 8 bits or more for "
-                "each element, because %s. preset:lean suits any loop, and sends fewer",
-                reason,
-            )
+            Log().warning(DROPS_STATE, reason)
 
     def _begin_pass(self, kept: set[int]) -> None:
         """Prepares for the pass that begins. The parts of `kept` stay open."""
@@ -323,4 +334,5 @@ class LoopWatch:
             evidence.is_wary,
             lambda parts: bool((method := asks()) and method(parts)),
         )
+        evidence.factors.begin_pass()
         evidence.begin_pass()  # Until the parts are marked, a save needs it.

@@ -22,12 +22,17 @@ class Delivery:
     """
 
     def __init__(
-        self, parts: Parts, with_optimizer: Collection[int], receiver: weakref.ref[Any] | None
+        self,
+        parts: Parts,
+        with_optimizer: Collection[int],
+        receiver: weakref.ref[Any] | None,
+        factor: float,
     ) -> None:
         """Drops the state of the model's exchanges. Collective.
 
         with_optimizer: The parts that an optimizer has.
         receiver: If given, the steps of other optimizers get nothing while this one lives.
+        factor: The program has multiplied the last gradients by this before the optimizer step.
         """
         self._parts, self._receiver = parts, receiver
         # One update gets all, which adds up to the same, so that no later checkpoint lacks any.
@@ -37,6 +42,8 @@ class Delivery:
                 owed[parameter] = owed[parameter] + values if parameter in owed else values
         self._owed = {parameter: values for parameter, values in owed.items() if values.any()}
         self._with_optimizer = {one for part in with_optimizer for one in parts.parameters[part]}
+        for param in self._with_optimizer & self._owed.keys() if factor != 1 else ():
+            self._owed[param] = self._owed[param] * factor
         self._due: set[Tensor] = set()  # Their gradients come from an exchanged pass.
         self._added: set[Tensor] = set()  # Their gradients have got it for a step that has begun.
         self._passes = 0  # since the last step

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from .. import _optimizers, _torch_private
 from .._tensors import are_clamped, sample_of
+from .factors import Factors
 from .parts import Parts
 from .writes import Writes
 
@@ -33,6 +34,7 @@ class Reason(enum.Enum):
     BY_HAND = "the weights change after a backward pass, but not by an optimizer step on it"
     TOO_MANY = "the gradients of several backward passes are added up, and then cleared"
     NO_ROOM = "several backward passes are added up, and a host has no room to copy the residuals"
+    RESCALED = "the program multiplies .grad by a factor that varies between steps"
 
 
 def _is_readable(weight: Tensor) -> bool:
@@ -62,6 +64,7 @@ class Evidence:
     def __init__(self, parts: Parts) -> None:
         """Samples the weights, since the launcher gets here when the first pass has begun."""
         self._parts = parts
+        self.factors = Factors(parts)
         self.read_parameters()
         self.is_wary = True  # All weights are sampled.
         self.follows_undo = False  # A pass was undone a few updates ago.
@@ -85,6 +88,7 @@ class Evidence:
         trained = {part for one, part in self._part_of.items() if one.requires_grad}
         self._few = sorted(trained, key=sizes.__getitem__)[:_FEW]
         self._writes = Writes(self._parts)
+        self.factors.read_parameters()
 
     def begin_pass(self) -> None:
         """Forgets all signs, since a backward pass changes the residuals again."""
@@ -133,6 +137,7 @@ class Evidence:
 
         If it wraps another optimizer, both make one update.
         """
+        self.factors.before_update(held)
         self.check_writes()
         self.remember_gradients()
         updating = self._with_gradient(held)
@@ -273,6 +278,9 @@ class Evidence:
     def before_backward(self) -> None:
         """Looks at the earlier passes, and samples the weights. The pass may be another model's."""
         self.check_writes()
+        self.factors.read()
+        if self.factors.has_varied:
+            self.doubts.add(Reason.RESCALED)
         self.look()
         self._updating, self._updated, self._versions = set(), set(), {}
         if not self._parts.is_in_flight():

@@ -7,6 +7,7 @@ import enum
 import functools
 from collections.abc import Callable, Collection, Sequence
 
+import torch
 from torch import Tensor
 
 from .._exchange.kept import KeptExchange
@@ -42,6 +43,7 @@ class Parts(abc.ABC):
 
     is_replicated = False  # All ranks have the same gradients after a pass.
     has_optimizer = False  # The front end reports the updates of all parts itself.
+    shows_gradients = True  # gradient() returns the real values, and no stand-in.
     ends_with_backward = True  # The framework does not write to the gradients after autograd.
 
     def __init__(self, parameters: list[list[Tensor]]) -> None:
@@ -123,6 +125,17 @@ class Parts(abc.ABC):
     def copies_whole_state(self, is_whole: bool) -> bool:
         """Returns whether Way.LOAD_COPY restores all state, and not only the residuals."""
         return True
+
+    def owe_marked_state(self, weight: float) -> None:
+        """Lets drop_state() add `weight` times the residuals from before the open passes."""
+
+        def add(total: bytearray, earlier: bytearray) -> None:
+            total_, earlier_ = (torch.frombuffer(b, dtype=torch.float32) for b in (total, earlier))
+            total_.add_(earlier_, alpha=weight)
+
+        exchanges = (kept for part in self.open() for kept in self._unapplied(part))
+        for exchange in dict.fromkeys(exchanges):
+            exchange.owe_marked_state(add)
 
     def keep_open(self, parts: set[int]) -> None:  # noqa: B027
         """Prepares to undo these parts later. It comes before undo() and begin_pass()."""

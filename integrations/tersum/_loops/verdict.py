@@ -63,6 +63,7 @@ class Verdict(NamedTuple):
     has_overflowed: bool = False  # They were cleared after an overflow, and so are of no use.
     doubt: Reason | None = None
     is_exact: bool = True  # All state is as it was before the undone passes.
+    has_marked_state: bool = False  # In a doubt, all ranks have the state before the open passes.
 
 
 def _votes_on(evidence: Evidence, parts: Parts) -> _Votes:
@@ -70,7 +71,8 @@ def _votes_on(evidence: Evidence, parts: Parts) -> _Votes:
     opened = parts.open()
     votes: _Votes = {_ROW_OF[reason]: {0} for reason in evidence.doubts}
     if not (pending := evidence.pending & opened):
-        if not (votes or evidence.follows_undo or evidence.is_unusual):
+        is_usual = evidence.factors.is_steady and not evidence.is_unusual
+        if is_usual and not (votes or evidence.follows_undo):
             votes[_Row.HURRIES] = {0}
         return {**votes, _Row.SETTLED: {0}, _Row.USED: evidence.used & opened}
     has_overflowed = evidence.empty and (evidence.skipped & pending or evidence.has_overflowed())
@@ -91,7 +93,7 @@ def table_of(evidence: Evidence | None, parts: Parts) -> Tensor:
     """Returns this rank's vote. Without `evidence` it says only how passes could be undone."""
     votes = {} if evidence is None else _votes_on(evidence, parts)
     rows = (_Row.LACKS_STEP, _Row.LACKS_COPY), (_Row.LACKS_OWN_STEP, _Row.LACKS_OWN_COPY)
-    for part in () if _Row.SETTLED in votes else parts.open():
+    for part in () if _Row.HURRIES in votes else parts.open():
         for is_whole, pair in zip((True, False), rows, strict=True):
             for row, is_possible in zip(pair, parts.ways(part, is_whole), strict=True):
                 votes.setdefault(row, set()).update([] if is_possible else [part])
@@ -132,7 +134,8 @@ def verdict_of(table: Tensor, parts: Parts) -> Verdict:
     votes = {row: set(named.nonzero().flatten().tolist()) for row, named in enumerate(table)}
     doubt = next((reason for reason, row in _ROW_OF.items() if votes[row]), None)
     if doubt is not None or votes[_Row.SETTLED]:
-        return Verdict(set(), {}, doubt=doubt)
+        has_marked_state = votes[_Row.LACKS_STEP].isdisjoint(votes[_Row.LACKS_COPY])
+        return Verdict(set(), {}, doubt=doubt, has_marked_state=has_marked_state)
     opened, pending = parts.open(), votes[_Row.PENDING] - votes[_Row.USED]
     kept, is_any_used = pending & votes[_Row.KEPT], bool(votes[_Row.USED] & opened)
     if kept & votes[_Row.CLEARED] & votes[_Row.ESTABLISHED]:

@@ -119,6 +119,12 @@ def test_one_variable_reaches_large_sums_and_the_other_overrules_fp16(backend):
     assert status == 0, output
 
 
+def test_a_tape_drops_the_state_of_a_spec_from_the_variable():
+    arguments = "-m", "pytest", "--noconftest", "-qx", "tape_cases.py"
+    status, output = run_job(*arguments, TERSUM_COMPRESSOR="topk:ratio=0.05+ef")
+    assert status == 0, output
+
+
 DYING = """
 import os, keras, numpy as np, horovod.keras as hvd
 hvd.init()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import logging
 import math
 import secrets
 import threading
@@ -17,6 +18,7 @@ import numpy as np
 import tersum
 from tersum._exchange import kept, muon
 from tersum._exchange.fetch import hand_out
+from tersum._exchange.marks import DROPS_STATE
 from tersum._library import DTYPES
 from tersum._work import Work
 
@@ -400,6 +402,26 @@ def _counters_of(part: Part) -> collections.Counter[str]:
     return counters
 
 
+class _TapePlan(Plan):
+    """The plan of gradient tapes, which cannot tell whether the program applies a result."""
+
+    _REASON = "a gradient tape does not show which gradients are applied"
+
+    def _make_exchange(self, part: Part, planned: Sequence[kept.Planned]) -> None:
+        """Drops the state of a compressor that only TERSUM_COMPRESSOR has chosen."""
+        super()._make_exchange(part, planned)
+        if self._options.spec or not part.exchange.remembers:
+            return
+        if not part.exchange.can_drop_state:
+            raise ValueError(
+                f"{self._REASON}, and the compressor cannot work without its state: set "
+                "TERSUM_COMPRESSOR=preset:lean, or give the tape compression=hvd.Compression.spec()"
+            )
+        part.exchange.drop_state()
+        if self._options.process_set.rank() == 0:
+            logging.getLogger("tersum").warning(DROPS_STATE, self._REASON)
+
+
 _of_tapes: dict[tuple[object, ...], Plan] = {}
 
 
@@ -407,7 +429,7 @@ def plan_of_tapes(options: Options) -> Plan:
     """Returns the plan that tapes with such options share, since a tape lasts for only one step."""
     key = options.spec, options.op, options.predivide, options.process_set
     if key not in _of_tapes:
-        _of_tapes[key] = Plan(options)
+        _of_tapes[key] = _TapePlan(options)
     return _of_tapes[key]
 
 

@@ -140,6 +140,9 @@ def DistributedGradientTape(
     tape also has `register_local_source(variable)` and `statistics()`. The other arguments are
     those of horovod.keras.DistributedOptimizer(), but `op` may be any reduction.
 
+    A tape sees no update, so it uses error feedback only if `compression` names such a spec. You
+    must then apply each result exactly once. With TERSUM_COMPRESSOR it goes on without state.
+
     The tape knows a loss scale only if its target is the very result of scale_loss() or
     get_scaled_loss(). It refuses compressors that apply momentum. A preset sends 8 bits for the
     matrices of a Muon of Keras 3 once that is built, as by its first step.

@@ -268,7 +268,7 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
 
     If all ranks clear reduced gradients without step(), as in a GAN, error feedback undoes that reduction, so none of
     it reaches the weights. In any other loop that does not apply each reduction once by step(), the model goes on
-    without error feedback, in 8 bits, and says so.
+    without error feedback, and says so.
 
     Its statistics() returns this rank's totals of `steps`, `sent_bytes`, `dense_bytes` and `host_copy_bytes`.
     `dense_bytes` is what an all-reduce in fp32 would have sent. `host_copy_bytes` is the size of the GPU gradients

@@ -126,6 +126,7 @@ class DdpSource:
         self._spread = hosts.ask(self.group)
         # Runs before a backward pass changes the residuals, and returns where to add its norms.
         self.before_backward: Callable[[], Norms | None] = lambda: None
+        self.on_arrival: Callable[[list[Tensor]], None] = lambda _: None  # as for Overlap
         tap.register()  # This comes last, so that an error above leaves the model as it was.
         tap.on_bucket = self._on_bucket
         release_with(model, self)
@@ -137,7 +138,7 @@ class DdpSource:
     def overlapped(self) -> Overlap:
         """Returns the model's one Overlap. After this, backward() need not wait for averages."""
         if self._overlap is None:
-            self._overlap = Overlap(self._model, self._reduced)
+            self._overlap = Overlap(self._model, self._reduced, self.on_arrival)
         return self._overlap
 
     def _before_forward(self, model: DistributedDataParallel, _: Any) -> None:

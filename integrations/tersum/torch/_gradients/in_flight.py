@@ -157,11 +157,13 @@ class Overlap:
     that happens on the stream on which the program has called optimizer.step().
     """
 
-    def __init__(self, model: Any, reduced: Collection[Tensor]) -> None:
+    def __init__(self, model: Any, reduced: Collection[Tensor], on_arrival: Update) -> None:
         """Installs forward hooks on the DDP model and on its modules.
 
         reduced: The parameters whose gradients DDP averages.
+        on_arrival: Gets the parameters whose averages have arrived before the optimizer's step.
         """
+        self._on_arrival = on_arrival
         self.works: dict[Tensor, _InFlight] = {}
         self._started: list[tuple[Part, Arrival]] = []  # in the current backward pass
         self.rank: int = model.process_group.rank()
@@ -379,6 +381,7 @@ class Overlap:
                     due.setdefault(work.update, []).append(parameter)
                 elif (more := since[parameter]) is not None:
                     work.gradient.add_(more)
+            self._on_arrival([param for param, work in works.items() if work.update is None])
             for update, updated in due.items():
                 update(updated)
                 for parameter in updated:

@@ -24,6 +24,7 @@ from ... import _agreement, _groups
 from ..._counters import Hosts, _own_host
 from ..._errors import translated
 from ..._wrappers import is_fsdp1, is_sharded
+from ..forward import weakly
 from ..turns import rewrites_state
 from .parts import DdpParts, FlatParts, ModuleParts, SourceParts
 
@@ -121,10 +122,15 @@ class Passes(LoopWatch):
         rooms = [Hosts().room(one, "host", torch.device("cpu")) for one in backends]
         return any(_groups.gather(backends, most > min(rooms)))
 
+    def _agree_on_factors(self, own: list[float | None]) -> list[float | None]:
+        """Returns the factors of the rank that has measured most. A shard may have shown none."""
+        measured: list[list[float | None]] = _groups.gather(list(self._backends), own)
+        return min(measured, key=lambda factors: factors.count(None))
+
     @rewrites_state
-    def drop_state(self, reason: str) -> None:
+    def drop_state(self, reason: str, has_marked_state: bool = False) -> None:
         """Does what LoopWatch does, and keeps saves out of it."""
-        super().drop_state(reason)
+        super().drop_state(reason, has_marked_state)
 
     def _go_on_despite(self, doubt: Doubt) -> None:
         """Ends error feedback without an error, and drops the residuals if it must. Collective."""
@@ -216,4 +222,7 @@ def watch(
     if is_fsdp1(model):
         return passes_of(FlatParts(model, source), backends, optimizers)
     # Ranks may begin a step at different points among the program's own collectives.
-    return passes_of(DdpParts(source), [one.apart() for one in backends], optimizers)
+    passes = passes_of(DdpParts(source), [one.apart() for one in backends], optimizers)
+    if passes is not None:
+        source.on_arrival = weakly(passes.note_arrival)
+    return passes

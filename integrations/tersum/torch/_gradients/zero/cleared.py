@@ -29,6 +29,7 @@ class EngineParts(PartitionParts):
         self.param_groups = [{"params": self.parameters[0]}]
         self._optimizer, self._names = engine.optimizer, names
         self._is_stage3 = self.ends_with_backward = is_stage3(engine)
+        self.shows_gradients = not self._is_stage3
         is_bf16 = is_a(self._optimizer, "BF16_Optimizer")
         self._places = {
             parameter: (number, index)
