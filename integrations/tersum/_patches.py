@@ -98,6 +98,11 @@ class Patch:
         return self._undo is not None
 
     @property
+    def listener_count(self) -> int:
+        """The number of functions that the patch calls."""
+        return len(self._listeners)
+
+    @property
     def exists(self) -> bool:
         """Whether the function's module is imported, and this release has the function."""
         with contextlib.suppress(RuntimeError):

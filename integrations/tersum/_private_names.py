@@ -1,7 +1,7 @@
 """Checks that PyTorch has the private names that Tersum needs to take over a DDP or FSDP model.
 
 This module imports nothing of Tersum, and loads with any release of PyTorch. So the check can run
-before `tersum.torch` is imported. DeepSpeed's names are checked in torch/_deepspeed.py.
+before `tersum.torch` is imported. The folder of ZeRO checks DeepSpeed's names.
 """
 
 from __future__ import annotations

@@ -12,13 +12,12 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from torch.nn.parallel import DistributedDataParallel
-
 from ._output import Log
 from .torch._attach import Attachment, Options, Policy, checkpoints
 from .torch._attach.compressed import CompressAttachment
 from .torch._attach.parts import Parts
 from .torch._attach.policy import sync_refusal
+from .torch._frameworks import framework_of
 
 __all__ = ["attach"]
 
@@ -45,7 +44,7 @@ def still_prepared(accelerator: Any, models: Iterable[Any]) -> list[Any]:
     held = {module for model in accelerator._models for module in model.modules()}
     latest = {}
     for model in models:  # Of DDP it holds only the module, which may have been wrapped again.
-        module = model.module if isinstance(model, DistributedDataParallel) else model
+        module = model.module if framework_of(model).is_replicated else model
         if module in held:
             latest[module] = model
     return list(latest.values())

@@ -17,13 +17,13 @@ from lightning.pytorch import Callback
 from lightning.pytorch.strategies import DDPStrategy
 
 from .torch._attach import Attachment, Options, Policy, attach, checkpoints
-from .torch._attach.kinds.ddp import start_in_backward
 from .torch._attach.lightning import KEY, Events
 from .torch._attach.optimizer_state import optimizers_of
 from .torch._attach.parts import Watcher
 from .torch._attach.policy import sync_refusal
+from .torch._frameworks.ddp.attach import start_in_backward
+from .torch._frameworks.ddp.model import trained_parameters
 from .torch._gradients.forward import Hook
-from .torch._gradients.tap import trained_parameters
 
 __all__ = ["TersumCallback", "TersumFabricStrategy", "TersumStrategy"]
 

@@ -20,7 +20,7 @@ from ._output import Log
 from .torch._attach import Attachment, Options, Policy, checkpoints, figures, policy
 from .torch._attach.compressed import CompressAttachment
 from .torch._attach.parts import Parts
-from .torch._wrappers import refuse_tensor_parallelism_alone, wrapped_in
+from .torch._frameworks import refuse_tensor_parallelism_alone, wrapped_in
 
 __all__ = ["TersumCallback"]
 

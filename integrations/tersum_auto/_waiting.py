@@ -17,7 +17,7 @@ from typing import Any
 
 _C10D = "torch.distributed.distributed_c10d"
 _LAUNCHER = "tersum.torch._launcher"
-_IMPORT_HOOK = Path(__file__).parents[1] / "tersum/torch/_launcher/site/_tersum_imports.py"
+_IMPORT_HOOK = Path(__file__).parents[1] / "tersum/_imports.py"
 _OUTPUT = Path(__file__).parents[1] / "tersum/_output.py"
 _PATHS = Path(__file__).parents[1] / "tersum/_paths.py"
 _FURTHER = ["COMPRESSOR", "COMPRESSOR_RULES", "TORCH_WEIGHTS", "TORCH_ACCUMULATION", "TORCH_SYNC"]

@@ -7,6 +7,7 @@ TYPE_CHECKING, and calls of import_module() with a literal name.
 from __future__ import annotations
 
 import ast
+import fnmatch
 import graphlib
 import importlib.util
 import re
@@ -22,21 +23,35 @@ class Layer(NamedTuple):
     """One row of the table of layers."""
 
     name: str
-    entries: list[str]  # the full names of its modules and packages
+    groups: list[list[str]]  # for each entry, the full names of its modules and packages
     tests: list[str]  # its folders below tests/
+
+    @property
+    def entries(self) -> list[str]:
+        return [name for group in self.groups for name in group]
 
 
 def read_layers(root: Path) -> list[Layer]:
-    """Returns the layers, lowest first."""
+    """Returns the layers, lowest first.
+
+    An entry with * stands for the modules that it matches, unless a longer entry matches them too.
+    """
     text = (root / PAGE).read_text(encoding="utf-8")
-    rows = text.split("<!-- layers:begin -->")[1].split("<!-- layers:end -->")[0]
-    layers = []
-    for row in rows.strip().splitlines()[2:]:
+    table = text.split("<!-- layers:begin -->")[1].split("<!-- layers:end -->")[0]
+    rows = []
+    for row in table.strip().splitlines()[2:]:
         _, name, *cells = row.split("|")
         folder, entries, tests = (re.findall(r"`([^`]+)`", cell) for cell in cells[:3])
-        names = [(folder[0] + entry).replace("/", ".") for entry in entries]
-        layers.append(Layer(name.strip(), names, tests))
-    return layers
+        rows.append((name.strip(), [(folder[0] + e).replace("/", ".") for e in entries], tests))
+    by_length = sorted((entry for _, entries, _ in rows for entry in entries), key=len)
+    modules = [_name_of(path, root) for path in sorted((root / PACKAGE).rglob("*.py"))]
+    longest = {name: entry for entry in by_length for name in fnmatch.filter(modules, entry)}
+
+    def expanded(entry: str) -> list[str]:
+        matched = [name for name in modules if longest.get(name) == entry]
+        return matched if "*" in entry and matched else [entry]
+
+    return [Layer(name, list(map(expanded, entries)), tests) for name, entries, tests in rows]
 
 
 def _name_of(path: Path, root: Path) -> str:
@@ -72,7 +87,7 @@ def read_imports(root: Path) -> dict[str, dict[str, int]]:
 
 def check(root: Path) -> Iterator[tuple[str, int, str]]:
     """Yields the file, line and description of each violation."""
-    order = [entry for layer in read_layers(root) for entry in layer.entries]
+    order = [group for layer in read_layers(root) for group in layer.groups]
     imports = read_imports(root)
 
     def file_of(module: str) -> str:
@@ -81,10 +96,10 @@ def check(root: Path) -> Iterator[tuple[str, int, str]]:
     layers = {
         module: index
         for module in imports
-        for index, entry in enumerate(order)
-        if f"{module}.".startswith(f"{entry}.")
+        for index, group in enumerate(order)
+        if any(f"{module}.".startswith(f"{entry}.") for entry in group)
     }
-    for index, entry in enumerate(order):
+    for index, (entry, *_) in enumerate(order):
         if index not in layers.values():
             yield PAGE, 1, f"the table of layers has {entry}, which does not exist"
     for module, targets in imports.items():
@@ -93,7 +108,7 @@ def check(root: Path) -> Iterator[tuple[str, int, str]]:
             continue
         for target, line in targets.items():
             if layers.get(target, -1) > layers[module]:
-                own = order[layers[module]]
+                own = next(e for e in order[layers[module]] if f"{module}.".startswith(f"{e}."))
                 yield file_of(module), line, f"{own} must not import {target}, which is above it"
     try:
         graphlib.TopologicalSorter(imports).prepare()

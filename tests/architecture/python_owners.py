@@ -1,4 +1,4 @@
-"""Checks that three jobs behind TERSUM_AUTO each stay with their owner in docs/design/attaching.md.
+"""Checks that some jobs stay with their owners in docs/design/attaching.md and python.md.
 
 architecture.py runs this check. It looks for the names without which a module cannot do the job.
 """
@@ -39,17 +39,20 @@ RULES = [
         "only the driver changes a model's state", ("_attach/driver/__init__.py",), r"\w+\.state="
     ),
     Rule(
-        "only the frameworks' classes ask which framework a model has",
-        ("_attach/kinds/",),
-        r"is_(deepspeed|fsdp1|sharded|data_parallel|ddp)|Ddp|Fsdp[12]|DeepSpeed(Engine)?"
-        r"|(Distributed|FullySharded)DataParallel|FSDPModule",
-    ),
-    Rule(
         "only the policy reads the environment",
         ("_attach/policy.py",),
         r"environb?|getenvb?",
     ),
 ]
+
+
+# This rule holds for all of tersum.torch.
+FRAMEWORKS = Rule(
+    "only the frameworks' folders ask which framework a model has",
+    ("_frameworks/",),
+    r"(?<!self\.)(?<!member\.)is_(deepspeed|fsdp1|sharded)|Ddp|Fsdp[12]|DeepSpeed(Engine)?"
+    r"|(Distributed|FullySharded)DataParallel|FSDPModule",
+)
 
 
 def _uses(tree: ast.AST) -> Iterator[tuple[int, str]]:
@@ -65,12 +68,13 @@ def _uses(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 def check(root: Path) -> Iterator[tuple[str, int, str]]:
     """Yields the file, line and description of each violation."""
-    paths = [path for folder in FOLDERS for path in sorted((root / PACKAGE / folder).rglob("*.py"))]
-    for path in paths:
+    for path in sorted((root / PACKAGE).rglob("*.py")):
         name, text = path.relative_to(root / PACKAGE).as_posix(), path.read_text(encoding="utf-8")
-        if (length := len(text.splitlines())) > 400:
+        attaches = name.startswith(FOLDERS) or path.name == "attach.py"
+        if attaches and (length := len(text.splitlines())) > 400:
             yield f"{PACKAGE}/{name}", length, "a file in this folder has at most 400 lines"
-        rules = [rule for rule in RULES if not name.startswith(rule.owners)]
+        rules = [*RULES, FRAMEWORKS] if attaches else [FRAMEWORKS]
+        rules = [rule for rule in rules if not name.startswith(rule.owners)]
         for line, use in sorted(set(_uses(ast.parse(text)))):
             for rule in rules:
                 if re.search(rf"(^|\.)({rule.names})$", use):

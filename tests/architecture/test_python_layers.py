@@ -44,15 +44,21 @@ def test_an_import_of_a_lower_layer_is_allowed(copy):
     ],
 )
 def test_a_circle_inside_one_layer_is_reported(copy, code):
-    (text,) = plant(copy, "torch/_gradients/clipping.py", code)
+    (text,) = plant(copy, "torch/_gradients/source.py", code)
     assert text.startswith("the imports form a circle")
-    assert "_gradients.clipping -> tersum.torch._gradients.reducer" in text
+    assert "_gradients.source -> tersum.torch._gradients.reducer" in text
 
 
 def test_an_import_of_a_higher_layer_is_reported_without_a_circle(copy):
     assert plant(copy, "torch/_weights/delta.py", "from .._gradients.forward import Hook") == [
         "tersum.torch._weights must not import tersum.torch._gradients.forward, which is above it"
     ]
+
+
+def test_the_gradient_code_of_a_framework_may_not_import_error_feedback(copy):
+    assert plant(copy, "torch/_frameworks/ddp/state.py", "from ..._feedback import scales") == []
+    (text,) = plant(copy, "torch/_frameworks/ddp/average.py", "from ..._feedback import scales")
+    assert "ddp.average must not import tersum.torch._feedback.scales" in text
 
 
 def test_a_new_module_needs_a_layer(copy):
@@ -93,10 +99,14 @@ def test_layers_and_folders_of_tests_must_name_each_other(copy):
         ("from ..._votes import Voters as Ranks", "driver/survey.py", "only the driver starts"),
         ("dist.barrier()", "driver/survey.py", "only the driver starts"),
         ("Attachment(model, [], options)", "driver/actions.py", "only the driver starts"),
-        ("_compress.compress(model)", "attachment.py", "only the driver starts"),
+        ("_compress.compress(model)", "compressed.py", "only the driver starts"),
         ("record.state, other = 1, 2", "driver/__init__.py", "only the driver changes"),
-        ("isinstance(model, nn.DistributedDataParallel)", "kinds/ddp.py", "only the frameworks'"),
-        ("filter(is_sharded, modules)", "kinds/fsdp2.py", "only the frameworks'"),
+        (
+            "isinstance(model, nn.DistributedDataParallel)",
+            "../_frameworks/ddp/tap.py",
+            "only the frameworks'",
+        ),
+        ("filter(is_sharded, modules)", "../_frameworks/fsdp2/attach.py", "only the frameworks'"),
         ("os.environ.get('TERSUM_AUTO')", "policy.py", "only the policy"),
     ],
 )

@@ -54,11 +54,12 @@ def with_lightning(folder):
     options = {"accelerator": "cpu", "devices": 2, "barebones": True, "max_steps": STEPS}
     options.update(gradient_clip_val=MAX_NORM, accumulate_grad_batches=2)
     options.update(plugins=[MixedPrecision("16-mixed", "cpu", scaler)], default_root_dir=folder)
+    options.update(use_distributed_sampler=False)
     trainer = lightning.Trainer(strategy=TersumStrategy(SPEC), **options)
     models = []
     module = Module()
     module.on_train_end = lambda: models.append(trainer.strategy.model)
-    trainer.fit(module, batches())
+    trainer.fit(module, torch.utils.data.DataLoader(batches(), batch_size=None))
     return models[0], trainer
 
 

@@ -10,7 +10,7 @@ import pytest
 import tersum.torch
 import torch
 from tersum._tensors import add_rounded
-from tersum.torch._gradients.zero.partitioned import Partitioned
+from tersum.torch._frameworks.zero.partitioned import Partitioned
 
 sys.path.append(str(Path(__file__).parents[2] / "bench/torch"))
 from ledger_rank import Setup, in_shares, measure, pcie  # noqa: E402

@@ -15,25 +15,48 @@ sync() lets the ranks synchronize less often than in every step, and elastic() l
 Importing the package also registers the optional backend "tersum" for torch.distributed.
 """
 
+import importlib
+from typing import TYPE_CHECKING
+
 import torch
 import torch.distributed as dist
 
 from .. import _torch_private, _unused
 from .._patches import active as patches
 from .._patches import undo as unpatch
+from . import _early_loads
 from ._build import check_release, release
 from ._compiler import hide_package as _hide_package
 from ._compress import compress, load_state_dict, overlap, state_dict, statistics
-from ._compressed.pipeline import compress_pipeline
-from ._elastic import elastic
 from ._gradients.reducer import Reducer
-from ._optim.demo import DeMo
-from ._optim.muon import MuonAdamW, split_for_muon
-from ._parameters import parameter_server
-from ._sync import sync
+
+if TYPE_CHECKING:
+    from ._compressed.pipeline import compress_pipeline
+    from ._elastic import elastic
+    from ._optim.demo import DeMo
+    from ._optim.muon import MuonAdamW, split_for_muon
+    from ._parameters import parameter_server
+    from ._sync import sync
 
 __all__ = ["compress", "compress_pipeline", "load_state_dict", "overlap", "parameter_server", "state_dict", "statistics",
            "sync", "elastic", "DeMo", "MuonAdamW", "split_for_muon", "Reducer", "patches", "unpatch"]
+
+# The modules of these names are imported on first use, so that a job loads only what it needs.
+_LAZY = {"compress_pipeline": "_compressed.pipeline", "elastic": "_elastic", "DeMo": "_optim.demo",
+         "MuonAdamW": "_optim.muon", "split_for_muon": "_optim.muon", "parameter_server": "_parameters", "sync": "_sync"}
+
+
+def __getattr__(name):
+    if name not in _LAZY:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    globals()[name] = getattr(importlib.import_module(f".{_LAZY[name]}", __name__), name)
+    _hide_package()
+    return globals()[name]
+
+
+def __dir__():
+    return sorted({*globals(), *_LAZY})
+
 
 check_release()
 _torch_private.warn_if_untested(release())
@@ -48,6 +71,7 @@ def _create(options, _):
 _GPUS = ["cuda", "simgpu"] if hasattr(torch, "simgpu") else ["cuda"]  # Tersum's tests have a simulated one
 dist.Backend.register_backend("tersum", _create, extended_api=True, devices=["cpu", *_GPUS])
 _unused.watch()
+_early_loads.watch()
 _hide_package()
 
 

@@ -21,7 +21,6 @@ import torch.distributed as dist
 from .. import _torch_private
 from .._communicator import _configuration
 from .._library import Error, call
-from .._model_sync import takes
 from . import _groups, _marks
 from ._errors import InvalidError
 from ._rendezvous import problem_with_settings
@@ -217,6 +216,8 @@ def require_same_variables(
 
 def require_same_method(group: dist.ProcessGroup | None, method: str) -> str:
     """Does what require_same() does, for ranks that call sync() with this `method`."""
+    from .._model_sync import takes  # Only jobs with sync() load this binding.
+
     return require_same([group], [sync_setting(method)], lambda: takes(method.partition(";")[0]))
 
 

@@ -12,13 +12,20 @@ from types import CodeType, FunctionType
 from .._patches import hide_from_compiler
 
 _COMPILED = "tersum.torch._optim"  # A program may want to compile the step of these optimizers.
+_hidden: dict[str, int] = {}  # how many globals each module had when it was hidden
 
 
 def hide_package() -> None:
-    """Hides all functions of the modules that Tersum has imported so far, but not their callees."""
+    """Hides all functions of the modules that Tersum has imported so far, but not their callees.
+
+    Call it after each lazy import. It skips the modules that it has seen before.
+    """
     names = {name for name in list(sys.modules) if name.partition(".")[0] == "tersum"}
     names -= {name for name in names if name.startswith(_COMPILED)}
-    waiting = [value for name in names for value in vars(sys.modules[name]).values()]
+    sizes = {name: len(vars(sys.modules[name])) for name in names}
+    new = [name for name in names if _hidden.get(name) != sizes[name]]
+    _hidden.update(sizes)
+    waiting = [value for name in new for value in vars(sys.modules[name]).values()]
     classes = set()
     while waiting:
         one = waiting.pop()

@@ -1,8 +1,8 @@
 """Implements compress() and overlap() for DDP, FSDP, DeepSpeed and elastic jobs.
 
-compress() picks the Source that takes gradients from the given kind of model, and wraps it in a
-Reducer. The functions statistics(), state_dict() and load_state_dict() find that Reducer by its
-model.
+compress() lets the model's framework make a Source for its gradients, gives that a listener, and
+returns a Reducer. The functions statistics(), state_dict() and load_state_dict() find that Reducer
+by its model.
 """
 
 from __future__ import annotations
@@ -14,39 +14,29 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 
 from .. import _settings, _unused
-from . import _agreement
+from . import _agreement, _registry
 from ._agreement import Setting
-from ._checkpoints.direct import Residuals
-from ._elastic import order
-from ._elastic.job import job_of
-from ._elastic.reducer import ElasticReducer, compress_job
-from ._gradients import fsdp1, local, privacy, zero
-from ._gradients import rules as _rules
-from ._gradients.ddp import DdpSource
-from ._gradients.muon import MuonWatch
-from ._gradients.optimizer import attach
-from ._gradients.reducer import Reducer
-from ._gradients.rules import Choice
-from ._gradients.shards import Shards
-from ._gradients.state import Source
-from ._gradients.tap import all_parameters, hidden_parameters
-from ._groups import backend_of
-from ._weights import DELTA, delta_spec_of, spec_of, untrained
-from ._wrappers import (
-    is_data_parallel,
-    is_deepspeed,
-    is_fsdp1,
-    is_sharded,
-    left_off,
+from ._compiler import hide_package
+from ._frameworks import (
+    framework_of,
     refuse_tensor_parallelism_alone,
     reshard,
     unwrap_model,
-    unwrap_optimizer,
     wrapped_in,
 )
+from ._gradients import local, privacy
+from ._gradients import rules as _rules
+from ._gradients.listener import StepListener
+from ._gradients.muon import MuonWatch
+from ._gradients.reducer import Reducer
+from ._gradients.rules import Choice
+from ._gradients.source import Request, Source
+from ._groups import Backend, backend_of
+from ._registry import job_of
+from ._weights import DELTA, delta_spec_of, spec_of, untrained
+from ._wrappers import unwrap_optimizer
 
 _Optimizer = TypeVar("_Optimizer")
 _reducers: weakref.WeakKeyDictionary[Any, Reducer] = weakref.WeakKeyDictionary()
@@ -71,7 +61,8 @@ def _check_model(model: Any, weights: str) -> None:
     The model must be a DDP, FSDP or DeepSpeed module that is not compressed at present. DDP takes
     no `weights`, and only fully_shard() takes a lossy spec for them.
     """
-    if not is_data_parallel(model):
+    framework = framework_of(model)
+    if not framework.name:
         if parts := wrapped_in(model):
             raise ValueError(
                 f"{type(model).__name__} is not wrapped itself, and has parameters outside its "
@@ -94,26 +85,12 @@ def _check_model(model: Any, weights: str) -> None:
             "compress() before overlap(), or close() the reducer that it returned"
         )
     kind = type(model).__name__
-    if weights and isinstance(model, DistributedDataParallel):
+    if weights and framework.is_replicated:
         raise ValueError(f"weights= is only for FSDP and DeepSpeed: leave it out for a {kind}")
-    if weights and not is_sharded(model) and spec_of(weights) != delta_spec_of(weights):
+    if weights and not framework.takes_lossy_weights and spec_of(weights) != delta_spec_of(weights):
         raise ValueError(
             f'weights="{weights}" is for models of fully_shard(): a {kind} takes "{DELTA}"'
         )
-
-
-def groups_of(model: Any) -> list[dist.ProcessGroup]:
-    """Returns the process groups that together connect all ranks of a DDP or FSDP model.
-
-    A collective on each group in turn reaches all these ranks, which in a pipeline are only a part
-    of the job. The list is empty for a DeepSpeed engine.
-    """
-    if is_sharded(model):
-        meshes = [p.device_mesh for p in all_parameters(model) if hasattr(p, "device_mesh")]
-        return list(max(meshes, key=lambda mesh: mesh.size()).get_all_groups()) if meshes else []
-    if is_fsdp1(model):
-        return [group for group in (model.process_group, fsdp1.replica_group(model)) if group]
-    return [] if is_deepspeed(model) else [model.process_group]
 
 
 def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting]:
@@ -133,53 +110,24 @@ def _settings_of(choice: Choice, check_every: int | None = None) -> list[Setting
     ]
 
 
-def _agree(
-    model: Any,
-    choice: Choice,
-    check_every: int | None,
-    follow: bool,
-    weights: str,
-    accumulation: str,
-) -> bool:
+def _agree(model: Any, request: Request) -> bool:
     """Raises ValueError unless all ranks have passed these options to compress(). Collective.
 
     Returns whether compress(model) without options would exchange the same.
     """
-    settings = _settings_of(choice, check_every)
+    framework, choice, weights = framework_of(model), request.choice, request.weights
+    follow, accumulation = request.follow, request.accumulation
+    settings = _settings_of(choice, request.check_every)
     following = Setting("follow", "", str(follow), str(bool(follow) or choice.is_dense))
-    groups = [model.seq_data_parallel_group] if is_deepspeed(model) else groups_of(model)
-    is_ddp = isinstance(model, DistributedDataParallel)  # it ignores TERSUM_TORCH_WEIGHTS
+    is_ddp = framework.is_replicated  # It ignores TERSUM_TORCH_WEIGHTS.
     given = str(accumulation or _settings.variable(local.VARIABLE))
     accumulating = Setting("accumulation", local.VARIABLE, given, local.meaning_of(given))
     _agreement.require_same(
-        groups,
+        framework.setup_groups(),
         [*settings, following, *[accumulating] * (not is_ddp)],
         lambda: (local.spec_of(accumulation), is_ddp or spec_of(weights)),
     )
     return not _agreement.difference(enumerate([settings, _settings_of(Choice.of())]))
-
-
-def _source_of_sharded(
-    model: Any, choice: Choice | None, scaler: Any, weights: str, accumulation: str = ""
-) -> Source:
-    """Makes Tersum run the collectives of an FSDP model or a DeepSpeed engine. Collective.
-
-    Returns the Source, which is the object that takes the model's gradients from now on.
-
-    choice: The compressor and rules for gradients. With None, Tersum only takes over the
-        all-gathers of weights.
-    scaler: The GradScaler or None. It is used only for FullyShardedDataParallel.
-    weights: How weights are all-gathered, as in compress(). Only fully_shard() uses a lossy spec.
-        Other models ignore it.
-    accumulation: A validated spec that keeps micro-batches inside each host, or empty.
-    """
-    if is_deepspeed(model):
-        if choice is None:
-            return zero.attach_weights(model, delta_spec_of(weights))
-        return zero.attach(model, choice, delta_spec_of(weights), accumulation)
-    if is_fsdp1(model):
-        return fsdp1.attach(model, choice, scaler, weights, accumulation)
-    return Shards(model, choice, weights, accumulation)
 
 
 def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
@@ -190,7 +138,8 @@ def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
     this function begin with that call.
     """
     untrained.release(model)
-    return untrained.Gatherer(model, _source_of_sharded(model, None, None, weights), weights)
+    source = framework_of(model).load("gradients").gather_weights(model, weights)
+    return untrained.Gatherer(model, source, weights)
 
 
 def _names_for_rules(model: Any, choice: Choice) -> dict[str, list[str]]:
@@ -200,7 +149,7 @@ def _names_for_rules(model: Any, choice: Choice) -> dict[str, list[str]]:
     """
     if not _rules.rules_of(choice):
         return {}
-    hidden = hidden_parameters(model) if isinstance(model, DistributedDataParallel) else {}
+    hidden = framework_of(model).hidden_parameters()
     names = {name: _rules.aliases(model, name) for name in hidden.values()}
     return {**names, **_rules.parameter_names(model)}
 
@@ -271,8 +220,7 @@ def compress(
         raise TypeError(
             'compress() takes a spec like "preset:lean" and then rules like {"*.bias": "none"}, '
             f"not a {type(compressor).__name__} and a {type(rules).__name__}"
-            + ". Pass the optimizer as optimizer="
-            * hasattr(rules, "param_groups")
+            + (". Pass the optimizer as optimizer=" if hasattr(rules, "param_groups") else "")
         )
     if clip is not None and (isinstance(clip, str) or not clip > 0):
         raise ValueError(f"clip={clip!r} is invalid: it must be a positive number, or None")
@@ -282,63 +230,84 @@ def compress(
         rules = {**compressor, **(rules or {})}
         compressor = ""
     choice = Choice.of(compressor, rules)
-    if not (scaler is None or hasattr(scaler, "get_scale") or is_deepspeed(unwrap_model(model))):
+    is_usable = scaler is None or hasattr(scaler, "get_scale")
+    if not (is_usable or "scaler" in framework_of(unwrap_model(model)).refused_options):
         raise TypeError(f"scaler={scaler!r} is not a GradScaler: pass the GradScaler itself")
     given = optimizer if isinstance(optimizer, (list, tuple)) else [optimizer]
     optimizers = [one for one in given if one is not None]
+    request = Request(choice, optimizers, scaler, clip, check_every, weights, follow, accumulation)
     untrained.release(model)
     if job := job_of(model):
-        if local.spec_of(accumulation) and job._member.is_sharded:
-            raise local.unsupported("elastic()", "Its members exchange gradients once in a step")
-        if job._member.is_sharded:
-            _refuse("a model of fully_shard()", clip=clip)
-        elif weights:
-            raise ValueError(
-                f"weights= is for members of fully_shard(): leave it out for {job._member.kind}"
-            )
-        return compress_job(
-            job, choice, bool(optimizers), scaler, clip, check_every, weights, follow
-        )
-    model = unwrap_model(model)
-    _check_model(model, weights)
-    reshard(model)
-    is_default = _agree(model, choice, check_every, follow, weights, accumulation) and clip is None
-    privacy.check(model, choice)
-    source: Source
-    names = _names_for_rules(model, choice)
-    by_name = choice if is_sharded(model) else _rules.for_aliases(choice, names)
-    if isinstance(model, DistributedDataParallel):
-        optimizers = list(map(unwrap_optimizer, optimizers))
-        source = DdpSource(model, by_name, optimizers, scaler, clip, check_every, follow)
-        if model in left_off:
-            left_off.discard(model)
-            model.require_backward_grad_sync = model.require_forward_param_sync = True
-    else:
-        if is_deepspeed(model):
-            _refuse("a DeepSpeedEngine", scaler=scaler, clip=clip, check_every=check_every)
-        kind = "a FullyShardedDataParallel" if is_fsdp1(model) else "a model of fully_shard()"
-        _refuse(kind, clip=clip, check_every=check_every)
-        source = _source_of_sharded(model, by_name, scaler, weights, local.spec_of(accumulation))
+        return _compress_job(job, request)
+    reducer = _compress_model(unwrap_model(model), request)
     _unused.note_exchange(compressor, rules)
+    return reducer
+
+
+def _compress_job(job: Any, request: Request) -> Reducer:
+    """Implements compress() for the model of an elastic job."""
+    from ._elastic.reducer import compress_job  # elastic() has loaded it.
+
+    choice, optimizers, scaler, clip, check_every, weights, follow, accumulation = request
+    if local.spec_of(accumulation) and job._member.is_sharded:
+        raise local.unsupported("elastic()", "Its members exchange gradients once in a step")
+    if job._member.is_sharded:
+        _refuse("a model of fully_shard()", clip=clip)
+    elif weights:
+        raise ValueError(
+            f"weights= is for members of fully_shard(): leave it out for {job._member.kind}"
+        )
+    return compress_job(job, choice, bool(optimizers), scaler, clip, check_every, weights, follow)
+
+
+def _listener_for(
+    model: Any, source: Source, backends: list[Backend], spec: Choice
+) -> StepListener:
+    """Returns the model's listener. Only a spec with state loads error feedback. Collective."""
+    if not spec.can_keep_state:
+        return StepListener(model, source, backends)
+    from ._feedback.direct import DirectFeedback
+    from ._feedback.listener import Feedback
+
+    return (Feedback if _agreement.is_attached() else DirectFeedback)(model, source, backends)
+
+
+def _compress_model(model: Any, request: Request) -> Reducer:
+    """Implements compress() for a model that is not wrapped any further. Collective."""
+    framework, choice = framework_of(model), request.choice
+    _check_model(model, request.weights)
+    reshard(model)
+    is_default = _agree(model, request) and request.clip is None
+    privacy.check(model, choice)
+    refused = {name: getattr(request, name) for name in framework.refused_options}
+    _refuse(framework.description, **refused)
+    names = _names_for_rules(model, choice)
+    by_name = choice if framework.resolves_rules else _rules.for_aliases(choice, names)
+    source: Source = framework.load("gradients").make_source(
+        model, request._replace(choice=by_name)
+    )
     with contextlib.ExitStack() as on_error:
         on_error.callback(source.close)
-        backends = [] if choice.is_dense else list(map(backend_of, groups_of(model)))
-        ranks = [one.rank() for one in (*backends, *getattr(source, "outside_backends", ()))]
+        backends = [] if choice.is_dense else list(map(backend_of, framework.groups()))
+        ranks = [backend.rank() for backend in (*backends, *source.outside_backends)]
         is_first = not any(ranks if backends else [dist.get_rank()])
-        if names and is_first and any(one.requires_grad for one in model.parameters()):
+        if names and is_first and any(param.requires_grad for param in model.parameters()):
             _rules.report_unmatched(model, choice, names)
+        optimizers = request.optimizers
+        if framework.is_replicated:
+            optimizers = list(map(unwrap_optimizer, optimizers))
         muon = None if choice.is_dense else MuonWatch(model, source, by_name, optimizers, is_first)
         if muon is not None:
-            muon.look([backend_of(source.group)] if is_deepspeed(model) else backends)
-        reducer = _reducers[model] = Reducer(model, source, backends)
+            muon.look(list(map(backend_of, framework.setup_groups())))
+        listener = _listener_for(model, source, backends, choice)
         on_error.pop_all()
     if not choice.is_dense:
-        privacy.check_each_pass(model, source, choice)
-    order.reducers[reducer] = is_default
+        source.check_pass = privacy.checker_of(model, choice)
+    reducer = Reducer(listener, None if framework.is_replicated else source.counters)
+    _reducers[model], _registry.reducers[reducer] = reducer, is_default
     _ever_compressed.add(untrained.module_of(model))
-    reducer._follow(optimizers, scaler, follow and not choice.is_dense, muon)
-    if reducer._is_stateful and reducer._rollback and not _agreement.is_attached():
-        Residuals(model, reducer)
+    listener.start(request._replace(optimizers=optimizers), muon)
+    hide_package()
     return reducer
 
 
@@ -367,11 +336,20 @@ def reducer_of(model: Any) -> Reducer:
     it gets a new Reducer that only reports counters.
     """
     if job := job_of(model):
-        return job._reducer or ElasticReducer(job)
+        from ._elastic.reducer import JobControl  # elastic() has loaded it.
+
+        return job._reducer or Reducer(JobControl(job))
     model = unwrap_model(model)
     if model not in _reducers:
         raise ValueError("tersum.torch.compress() has not been called for this model")
     return _reducers[model]
+
+
+def listener_of(model: Any) -> StepListener:
+    """Returns the listener of a model for which is_compressed() holds."""
+    listener = _reducers[model]._control
+    assert isinstance(listener, StepListener)
+    return listener
 
 
 def statistics(model: Any) -> dict[str, int]:
@@ -410,7 +388,7 @@ def state_dict(model: Any, all_ranks: bool = False) -> dict[str, Any]:
         if dist.get_rank() == 0:
             torch.save(state, "tersum.pt")
     """
-    return reducer_of(model)._state_dict(all_ranks, has_fixed_keys=False)
+    return reducer_of(model)._control.state_dict(all_ranks, has_fixed_keys=False)
 
 
 def load_state_dict(model: Any, state: Any) -> None:
@@ -459,14 +437,13 @@ def overlap(optimizer: _Optimizer, model: Any) -> _Optimizer:
             "overlap() updates layers one by one, but an elastic job applies each step whole or "
             "not at all: leave overlap() out"
         )
-    if not isinstance(model, DistributedDataParallel):
+    if not (framework := framework_of(model)).is_replicated:
         raise ValueError(
             f"overlap() needs a DistributedDataParallel, not a {type(model).__name__}: wrap an "
             "unsharded model in one, or leave overlap() out"
         )
     inner = unwrap_optimizer(optimizer)
     reducer = _reducers[model] if is_compressed(model) else compress(model, optimizer=inner)
-    gradients = reducer._source
-    assert isinstance(gradients, DdpSource)
-    attach(inner, optimizer, gradients.overlapped())
+    source: Any = reducer._source
+    framework.load("optimizer").attach(inner, optimizer, source.overlapped())
     return optimizer

@@ -9,23 +9,18 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import concurrent.futures
-import contextlib
-import ctypes
 import datetime
 import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, TypeVar
 
 _Result = TypeVar("_Result")
 
 PATIENCE = 2.0  # seconds that a save waits for other ranks after a signal
-
-_ACTION_BYTES = 256  # more than a struct sigaction takes
-_sigaction = ctypes.CDLL(None).sigaction
 
 
 def _code_of(function: Any) -> CodeType | None:
@@ -107,34 +102,6 @@ def is_inside_update() -> bool:
     frames = (one for one in _interrupted() or () if one.f_code.co_name != "zero_grad")
     modules = (str(frame.f_globals.get("__name__")) for frame in frames)
     return any(module.startswith(("tersum.torch._", "torch.optim.")) for module in modules)
-
-
-def _set_handler(number: int, handler: Callable[..., Any]) -> None:
-    """Replaces Python's handler of a signal, but not what a native library has set for it."""
-    action = ctypes.create_string_buffer(_ACTION_BYTES)
-    _sigaction(number, None, action)
-    _signal.signal(number, handler)
-    _sigaction(number, action, None)
-
-
-@contextlib.contextmanager
-def postponed() -> Iterator[None]:
-    """Returns a context at whose end the program's signal handlers run, and not before."""
-    is_main = threading.current_thread() is threading.main_thread()  # Only that runs handlers.
-    found = {one: _signal.getsignal(one) for one in (_signal.valid_signals() if is_main else ())}
-    caught: set[int] = set()
-
-    def resume(number: int) -> None:
-        """Gives a signal its handler back, and calls that if the signal has come."""
-        _set_handler(number, found[number])
-        if number in caught:
-            found[number](number, sys._getframe())
-
-    with contextlib.ExitStack() as stack:
-        for number in (one for one in found if callable(found[one])):
-            stack.callback(resume, number)
-            _set_handler(number, lambda one, _: caught.add(one))
-        yield
 
 
 def interruptible(call: Callable[[], _Result]) -> _Result:

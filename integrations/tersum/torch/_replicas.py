@@ -12,7 +12,7 @@ from torch.nn import Module
 
 from .._exchange import replicas as _judge
 from .._tensors import array_of, as_real, digest_of, digests_of, store
-from .._torch_private import is_flattened
+from ._frameworks.fsdp1.private import is_flattened
 
 
 def is_spread(tensor: torch.Tensor) -> bool:

@@ -8,6 +8,7 @@ import pytest
 import tersum.torch
 import torch
 from engines import engine_of
+from patched import added_patches
 from ports import free_port
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -200,7 +201,7 @@ def follow_muon(rank, kind):
     assert torch.equal(halves, wide)
     alone = gradients(kind, LEAN, made_before=[1] * rank)  # nobody waits for a rank without one
     assert torch.equal(alone, narrow)
-    assert tersum.torch.patches() == []
+    assert not added_patches()
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp2", "fsdp1"])

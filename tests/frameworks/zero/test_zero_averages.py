@@ -7,9 +7,9 @@ import tersum.torch
 import torch
 import torch.distributed as dist
 from engines import BF16, SIZE, WIDE_SUMS, Vectors, engine_of, failures_of, noise, train
+from tersum.torch._frameworks.zero.gradients import attach_weights
+from tersum.torch._frameworks.zero.stage3 import _with_rows
 from tersum.torch._gradients.pieces import Piece
-from tersum.torch._gradients.zero import attach_weights
-from tersum.torch._gradients.zero.stage3 import _with_rows
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

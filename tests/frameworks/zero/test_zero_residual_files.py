@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from engines import ENVIRONMENT, Vectors, engine_of, noise, train, weights
 from rank_processes import run_ranks
-from tersum.torch._gradients.zero.checkpoints import Loaded, catch_up
+from tersum.torch._frameworks.zero.checkpoints import Loaded, catch_up
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed")
 

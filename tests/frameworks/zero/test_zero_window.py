@@ -13,9 +13,9 @@ from engines import BF16, OFFLOAD, WIDE_SUMS, engine_of, failures_of, on_device,
 from host_stops import host_stops
 from tersum.torch._budget import USUAL, Budget, budgets
 from tersum.torch._counters import Hosts
+from tersum.torch._frameworks.zero import engine as zero_engine
 from tersum.torch._gradients.pieces import PieceSums
 from tersum.torch._gradients.waiting import WaitingWindow
-from tersum.torch._gradients.zero import engine as zero_engine
 from torch import nn
 
 pytestmark = [

@@ -47,7 +47,7 @@ elif is_zero:
 if job.is_patient:
     os.environ["TERSUM_JOIN_TIMEOUT_MS"] = "600000"
     importlib.import_module("tersum.torch._interruptions").PATIENCE = 60
-    importlib.import_module("tersum.torch._checkpoints.replicas")._SIGNAL_LINGER = 60
+    importlib.import_module("tersum.torch._resume.replicas")._SIGNAL_LINGER = 60
     importlib.import_module("tersum._exchange.fetch").LINGER = 600
 parts = {"optimizer": optimizer}
 if job.entry == "direct":

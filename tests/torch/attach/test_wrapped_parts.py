@@ -13,11 +13,11 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum.torch._attach import Options, Policy, attach, attachment_of, driver, first_pass, policy
 from tersum.torch._attach.kinds import is_first_rank, kind_of
-from tersum.torch._attach.kinds.ddp import start_in_backward
 from tersum.torch._attach.optimizer_state import optimizers_of
 from tersum.torch._attach.parts import Parts, Watcher
 from tersum.torch._attach.records import name_of, record_of
 from tersum.torch._attach.states import Event
+from tersum.torch._frameworks.ddp.attach import start_in_backward
 from tersum.torch._weights.untrained import gatherer_of
 from torch import nn
 from torch.distributed import init_device_mesh

@@ -287,7 +287,7 @@ def test_the_blocks_of_one_network_share_their_lines(is_trained, hosts, words):
 def fails_to_save(rank):
     model = wrapped("ddp")
     train(model, optimizer=(optimizer := torch.optim.AdamW(model.parameters())))
-    sys.modules["tersum.torch._checkpoints.carrier"].Carrier.index_in = lambda *_: 1 / 0
+    sys.modules["tersum.torch._feedback.carrier"].Carrier.index_in = lambda *_: 1 / 0
     with pytest.raises(ZeroDivisionError):
         optimizer.state_dict()
 

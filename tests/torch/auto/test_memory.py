@@ -9,7 +9,8 @@ from rank_processes import run_ranks
 from tersum.torch._attach import sizes
 from tersum.torch._attach.estimates import choices, memory
 from tersum.torch._attach.estimates.choices import Choices, Facts
-from tersum.torch._attach.kinds import deepspeed, kind_of
+from tersum.torch._attach.kinds import kind_of
+from tersum.torch._frameworks.zero import attach as deepspeed
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore

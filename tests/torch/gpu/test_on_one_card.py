@@ -11,12 +11,12 @@ import torch.distributed as dist
 from branches import SIZE, STEPS, compare_streams
 from gpu_support import TWO_HOSTS, TWO_HOSTS_OF_TWO, join_beside_nccl, keep_busy
 from tersum.torch import _groups
+from tersum.torch._frameworks.zero.engine import Division
+from tersum.torch._frameworks.zero.stage3 import Stage3
 from tersum.torch._gradients.local.share import Share
 from tersum.torch._gradients.pieces import Piece, PieceSums, cut
 from tersum.torch._gradients.rules import Choice
 from tersum.torch._gradients.window import Window
-from tersum.torch._gradients.zero.engine import Division
-from tersum.torch._gradients.zero.stage3 import Stage3
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy

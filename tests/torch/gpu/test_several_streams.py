@@ -14,8 +14,9 @@ from gpu_support import TWO_HOSTS, keep_busy
 from ports import free_port
 from tersum.horovod._host import early
 from tersum.torch import _compressed, _groups
-from tersum.torch._gradients import ddp, fsdp1
-from tersum.torch._gradients.clipping import Norms
+from tersum.torch._feedback.clipping import Norms
+from tersum.torch._frameworks.ddp import gradients as ddp
+from tersum.torch._frameworks.fsdp1 import gradients as fsdp1
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.nn.parallel import DistributedDataParallel

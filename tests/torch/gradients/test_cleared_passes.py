@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from lettered_loops import CLEARS, TINY, Run
 from small_models import pickled, sgd
-from tersum._loops import Doubt
+from tersum._feedback.loops import Doubt
 from tersum.torch import _launcher
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.utils import clip_grad_value_
@@ -295,7 +295,8 @@ def test_an_unchanged_script_gets_no_error(job, capfd):
 def stateless(rank):
     run = Run(rank, spec="preset:lean", is_given=True)
     run.play("bsxzbs")
-    assert run.reducer._cleared is None and not any("backward" in one for one in tt.patches())
+    assert not run.reducer._control.is_stateful
+    assert not any("backward" in one for one in tt.patches())
 
 
 def test_a_compressor_without_state_is_not_watched(job):

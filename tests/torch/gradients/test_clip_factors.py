@@ -7,8 +7,8 @@ import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, Sums, flat
-from tersum.torch._gradients.clipping import Clipping, Norms
-from tersum.torch._gradients.scales import Scales, state_of
+from tersum.torch._feedback.clipping import Clipping, Norms
+from tersum.torch._feedback.scales import Scales, state_of
 from torch import nn
 
 

@@ -6,7 +6,7 @@ import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, mlp, sgd
-from tersum.torch._gradients.clipping import Clipping
+from tersum.torch._feedback.clipping import Clipping
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
@@ -22,7 +22,7 @@ class Run:
         self.optimizer = sgd(self.model)
 
     def compress(self):
-        clipping = tt.compress(self.model, "preset:tiny")._scales._clipping
+        clipping = tt.compress(self.model, "preset:tiny")._control.scales._clipping
 
         def limit(max_norm):
             self.corrections += 1

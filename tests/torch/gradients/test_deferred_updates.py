@@ -8,9 +8,9 @@ import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, Sums, flat, mlp, pickled, sgd
-from tersum.torch._gradients.buckets import Loans, strides_in_bucket, view_in_bucket
+from tersum.torch._frameworks.ddp.buckets import Loans, strides_in_bucket, view_in_bucket
+from tersum.torch._frameworks.ddp.tap import GradientOrder
 from tersum.torch._gradients.forward import Hook, Order
-from tersum.torch._gradients.tap import GradientOrder
 from torch import nn
 
 

@@ -8,9 +8,9 @@ import tersum.torch as tt
 import torch
 from lettered_loops import Run
 from small_models import pickled, sgd
-from tersum._loops import Doubt
+from tersum._feedback.loops import Doubt
 from tersum.torch import _launcher
-from tersum.torch._wrappers import is_fsdp1
+from tersum.torch._frameworks.fsdp1.model import is_fsdp1
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 
 pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
@@ -332,7 +332,7 @@ def test_passes_are_undone_although_the_momentum_has_returned_among_them(job):
 
 def without_room(rank):
     with (
-        mock.patch("tersum.torch._gradients.cleared._SURE_ROOM", 0),
+        mock.patch("tersum.torch._feedback.passes._SURE_ROOM", 0),
         mock.patch("tersum.torch._counters.Hosts.room", lambda *_: 1 << 40 if rank.rank else 0),
     ):
         for kind in "ddp", "fsdp2":

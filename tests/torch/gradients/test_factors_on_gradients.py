@@ -16,7 +16,8 @@ def train(rank, kind, counts, clips=False):
     side, net = Side(rank), Sums()
     model = WRAPPERS["ddp" if kind in ("overlap", "momentum") else kind](side, net)
     optimizer = torch.optim.SGD(model.parameters(), 1.0, momentum=0.5 * (kind == "momentum"))
-    reducer = tt.compress(model, TOPK, optimizer=optimizer)
+    spec = "sign+ef" if kind == "momentum" else TOPK  # Top-k discards velocity by design.
+    reducer = tt.compress(model, spec, optimizer=optimizer)
     if kind == "overlap":
         tt.overlap(optimizer, model)
     scaler = torch.amp.GradScaler(side.device.type, 4.0, growth_interval=2, enabled=clips)
@@ -52,6 +53,7 @@ def varies(rank, kind):
     assert not has_state and error < 0.03, error
 
 
+@pytest.mark.ci(on="gpus", only=["ddp", "fsdp2"])
 @pytest.mark.parametrize("kind", ["ddp", "overlap", "momentum", "fsdp2", "original"])
 def test_a_token_count_does_not_scale_the_residual(job, capfd, kind):
     job(varies, kind, backend="gloo")

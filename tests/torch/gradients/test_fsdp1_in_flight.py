@@ -9,7 +9,7 @@ import tersum.torch
 import torch
 from host_stops import host_stops
 from small_models import Side, flat, pickled, sgd
-from tersum.torch._gradients import fsdp1
+from tersum.torch._frameworks.fsdp1 import gradients as fsdp1
 from tersum.torch._gradients.rules import Choice
 from torch import nn
 from torch.distributed.fsdp import CPUOffload, FullyShardedDataParallel, MixedPrecision

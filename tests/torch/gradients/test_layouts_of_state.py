@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from tersum.torch._frameworks.ddp.average import Arrival
 from tersum.torch._gradients import boundary, state
-from tersum.torch._gradients.average import Arrival
-from tersum.torch._gradients.exchange import warn_of_strays
 from tersum.torch._gradients.rollback import steps_of
+from tersum.torch._gradients.saved_bytes import warn_of_strays
 from torch import nn
 
 REST = {"velocities": {"layer.weight": "v"}, "clipping_history": "history"}
@@ -86,7 +86,7 @@ def test_a_signal_makes_the_obstacles_stricter(half, in_flight, overlaps, unappl
         SimpleNamespace(is_half_submitted=half, is_in_flight=in_flight),
     ]
     overlap = SimpleNamespace(_last_arrivals=[], works={}) if overlaps else None
-    source = SimpleNamespace(exchanges=lambda: exchanges, _overlap=overlap)
+    source = SimpleNamespace(exchanges=lambda: exchanges, overlap=overlap)
     assert ("backward pass" in boundary.obstacle(source, lambda: unapplied)) == right[0]
     assert (
         after_a_signal(boundary.obstacle, source, lambda: unapplied) == boundary.SIGNAL * right[1]
@@ -96,7 +96,7 @@ def test_a_signal_makes_the_obstacles_stricter(half, in_flight, overlaps, unappl
 def test_exchanges_count_as_unapplied_until_a_trained_weight_changes():
     model = nn.Linear(2, 2)
     model.weight.requires_grad_(False)
-    edge, source = boundary.Boundary(model), SimpleNamespace(steps=2)
+    edge, source = boundary.Boundary(model), SimpleNamespace(steps=2, applied_steps=None)
     model.weight.zero_()
     edge.note(1)
     assert (edge.unapplied(source), edge.has_seen_update) == (2, False)
@@ -104,7 +104,10 @@ def test_exchanges_count_as_unapplied_until_a_trained_weight_changes():
     assert edge.unapplied(source) == 0
     edge.note(2)
     edge.note(4)
-    assert (edge.unapplied(SimpleNamespace(steps=5)), edge.has_seen_update) == (3, True)
+    assert (edge.unapplied(SimpleNamespace(steps=5, applied_steps=None)), edge.has_seen_update) == (
+        3,
+        True,
+    )
     assert edge.unapplied(SimpleNamespace(steps=5, applied_steps=0)) == 5
 
 

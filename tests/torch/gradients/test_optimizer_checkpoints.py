@@ -10,6 +10,7 @@ import pytest
 import tersum.torch as tt
 import torch
 import torch.distributed as dist
+from patched import added_patches
 from rank_processes import run_ranks
 from tersum._exchange import fetch
 from tersum._exchange.kept import KeptExchange
@@ -102,7 +103,7 @@ def resumes_in_any_order(rank):
     expected = all_gradients(range(size)) / size
     assert len(torch.load(io.BytesIO(saved))[1]["tersum"]["0"]) == 2
     for order in "before", "after", "unnamed", "made later":
-        assert not tt.patches()
+        assert not added_patches()
         run = Run(saved, order)
         assert "tersum" not in run.optimizer.param_groups[0]
         torch.testing.assert_close(run.drain(), expected)
@@ -133,7 +134,7 @@ def is_bitwise_identical(rank, spec, momentum, max_norm, savers):
     straight = Run(spec=spec, momentum=momentum)
     straight.train(range(STEPS - 1), max_norm=max_norm)
     straight.train([STEPS], 1000.0, max_norm)  # After this spike, clipping rescales the residuals.
-    assert max_norm is None or straight.reducer._scales._due < 1
+    assert max_norm is None or straight.reducer._control.scales._due < 1
     saved = straight.save() if savers == "all" or rank.rank == 0 else None
     expected = straight.train(range(STEPS, 9), max_norm=max_norm)  # The others run ahead.
     resumed = Run(saved if savers == "all" else of_rank(0, saved), "before", spec, momentum)
@@ -234,7 +235,7 @@ def test_a_failed_fetch_saves_the_weights_and_the_resume_says_what_is_missing(ca
 def fetches_only_when_written(rank):
     lean = Run(spec="preset:lean")
     lean.train(range(2))
-    assert not tt.patches() and b"tersum" not in lean.save()
+    assert not added_patches() and b"tersum" not in lean.save()
 
     run = Run()
     run.train(range(2))

@@ -8,7 +8,7 @@ import pytest
 import tersum.torch as tt
 import torch
 from small_models import Side, as_on_gloo, flat, mlp, sgd
-from tersum.torch._gradients.optimizer import _SEPARABLE
+from tersum.torch._frameworks.ddp.optimizer import _SEPARABLE
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode

@@ -8,11 +8,13 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from patched import added_patches
 from rank_processes import collect_until
 from small_models import Side, Sums, flat, mlp, pickled, sgd
-from tersum import _patches, _torch_private
-from tersum.torch import _private_fsdp
-from tersum.torch._gradients import average
+from tersum import _patches
+from tersum.torch._frameworks.ddp import average
+from tersum.torch._frameworks.ddp import private as ddp_private
+from tersum.torch._frameworks.fsdp2 import private as fsdp2_private
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
@@ -248,7 +250,7 @@ def test_a_gradient_does_not_wait_for_its_bucket(job, options):
 
 
 def with_late_copies(rank):
-    _torch_private.may_copy_early = lambda model: True  # as if it did not know the option
+    ddp_private.may_copy_early = lambda model: True  # as if it did not know the option
     return handed_over(rank, {"batched_grad_copy": True})
 
 
@@ -283,7 +285,7 @@ def patched_functions(rank):
         else:
             reducer.close() if end == "close" else tt.unpatch()
         assert functions() == before[1]
-    assert tt.patches() == []
+    assert not added_patches()
     side.train(model, sgd(model), range(3))
 
 
@@ -296,7 +298,7 @@ def unknown_fsdp(rank):
     side = Side(rank)
     model = wrapped(side, "fsdp2")
     tt.compress(model, SMALL)
-    _private_fsdp._locals_of = lambda function: {}
+    fsdp2_private._locals_of = lambda function: {}
     with pytest.raises(RuntimeError, match="this release of PyTorch"):
         side.loss(model, 0).backward()
 

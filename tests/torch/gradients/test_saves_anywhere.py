@@ -204,7 +204,7 @@ def saves_a_step_apart(rank, make):
         front.model(gradient, lambda: None).backward()
         front.optimizer.step()
         front.optimizer.zero_grad()
-        with mock.patch("tersum._placeholders.Contents.states", unfetched):
+        with mock.patch("tersum._feedback.placeholders.Contents.states", unfetched):
             files.append(own_file(front.optimizer))
         owed.append(saves_anywhere.gradient(number, 1) / 2)
     resumes_with(make, files[rank.rank], sum(owed) + front.weights())

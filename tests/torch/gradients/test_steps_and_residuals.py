@@ -11,11 +11,12 @@ import tersum.torch as tt
 import torch
 from small_models import Side, Sums, flat, mlp, pickled, sgd
 from tersum.torch import _groups
-from tersum.torch._gradients import tap
-from tersum.torch._gradients.clipping import Clipping
-from tersum.torch._gradients.exchange import Declared, Exchange, about, residuals_in
+from tersum.torch._feedback.clipping import Clipping
+from tersum.torch._frameworks.ddp import tap
+from tersum.torch._gradients.exchange import Declared, Exchange
 from tersum.torch._gradients.partitions import Partitions
 from tersum.torch._gradients.rules import Choice
+from tersum.torch._gradients.saved_bytes import about, residuals_in
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 pytestmark = pytest.mark.long
@@ -330,7 +331,8 @@ def test_an_exchange_keeps_residuals_by_name_and_counts_its_steps(job):
 
 
 def partitioned(rank):
-    side, source, states = Side(rank), Partitions([], Clipping([]), None), []
+    side, source, states = Side(rank), Partitions([], None), []
+    source.clipping = Clipping([])
     for number in 1.0, 2.0, 3.0:
         source.clipping.norms.squares = [number, 0.0]
         states.append(source.save()[0])

@@ -13,6 +13,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from patched import added_patches
 from ports import free_port
 from rank_processes import run_ranks
 from tersum._exchange import fetch
@@ -254,7 +255,7 @@ def through_folders(rank, kind, folder):
 
 
 def on_three_ranks(rank, kind, folder):
-    assert not tt.patches()
+    assert not added_patches()
     plain = resumed_from(folder / "own", "own", Run(kind, spec=None))
     dcp.save(plain.state(), checkpoint_id=folder / "plain")
     assert all(resumed_from(folder / "flat", "flat", Run(kind)).has_all_of(2))
@@ -283,7 +284,7 @@ def test_a_distributed_checkpoint_of_an_unchanged_script_is_whole(kind, tmp_path
 
 def without_state(rank, folder):
     trained = Run().train()
-    assert not [one for one in tt.patches() if "checkpoint" in one or ".state_dict" in one]
+    assert not [one for one in added_patches() if "checkpoint" in one or ".state_dict" in one]
     assert b"tersum" not in pickle.dumps(trained.optimizer.state_dict())
     dcp.save(trained.state(), checkpoint_id=folder)
     assert "tersum" not in str(

@@ -10,11 +10,11 @@ from tersum.torch import _link
 from tersum.torch._attach import Options, Policy, policy, records
 from tersum.torch._attach.estimates.choices import Choices, Facts
 from tersum.torch._attach.estimates.plans import Findings, Plan
-from tersum.torch._attach.kinds import ddp
 from tersum.torch._attach.lines import ending, link_use, report, steps
 from tersum.torch._attach.records import Record
 from tersum.torch._attach.sizes import GradientSizes, WeightSizes
 from tersum.torch._attach.states import State
+from tersum.torch._frameworks.ddp import attach as ddp
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 from torch import nn, optim
 

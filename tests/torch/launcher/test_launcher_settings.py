@@ -11,11 +11,11 @@ import pytest
 import tersum.torch
 import torch.distributed as dist
 from rank_processes import run_ranks
+from tersum._imports import after_import
 from tersum.torch import _launcher
 from tersum.torch._attach import policy
 from tersum.torch._gradients.rules import Choice
 from tersum.torch._launcher import backends
-from tersum.torch._launcher.site._tersum_imports import after_import
 
 LEAN, SMALL, SYNC = "preset:lean", "preset:small", "local:steps=2"
 WITH_SETTINGS = "AUTO_WITH_SETTINGS"

@@ -17,8 +17,10 @@ from rank_processes import run_ranks
 from tersum.torch import _launcher
 from tersum.torch._attach import optimizer_state, policy, records
 from tersum.torch._attach.driver import actions
-from tersum.torch._attach.kinds import ddp, kind_of
-from tersum.torch._checkpoints import carrier, entry
+from tersum.torch._attach.kinds import kind_of
+from tersum.torch._frameworks.ddp import attach as ddp
+from tersum.torch._resume import entry
+from tersum.torch._resume.restorer import Restorer
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -136,7 +138,7 @@ def test_ranks_resume_only_with_states_that_are_complete_and_of_one_moment():
         attachment = SimpleNamespace(
             rank=1, size=2, is_replicated=False, all_gather=lambda x: [[*other, False], x]
         )
-        return carrier.Carrier._agree(SimpleNamespace(owner=attachment), states)
+        return Restorer._agree(SimpleNamespace(owner=attachment), states)
 
     def of(ranks, size, **more):
         return [{"rank": rank, "size": size, **more} for rank in ranks]

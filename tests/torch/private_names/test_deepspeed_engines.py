@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from tersum.torch import _deepspeed
+from tersum.torch._frameworks.zero import private as _deepspeed
 
 BF16, FP32, FP64 = torch.bfloat16, torch.float32, torch.float64
 OPTIMIZERS = {

@@ -24,11 +24,11 @@ SUPPORTED = "Tersum supports PyTorch {}.{} to {}.{}".format(
 # The launcher does not reach elastic jobs, pipelines and torchft. The first file is the table.
 NOT_SCANNED = re.compile(r"/_private_names|/_?elastic|/pipeline|/private_stages|/torchft")
 # In these files a private name is foreign on any object but `self`, even if Tersum defines it too.
-STRICT = re.compile(r"_private|_patches|_deepspeed|fsdp1|zero")
+STRICT = re.compile(r"private|units|_patches|fsdp1|zero")
 # In these files, all attributes of these objects are internal, with or without an underscore.
 INTERNAL_OBJECTS = {
-    r"_private_(fsdp|parameters)": r".*\._unit(\.mesh_info|\.comm_ctx)?",
-    r"_private_fsdp": r"one",
+    r"fsdp2/(private|units)": r".*\._unit(\.mesh_info|\.comm_ctx)?",
+    r"fsdp2/private": r"one",
     r"fsdp1": r"(.*\.)?handle",
     r"zero": r"(self\._)?optimizer",
 }
@@ -39,9 +39,8 @@ OF_OTHERS = {
     *("_batches_that_stepped", "_should_accumulate", "_trainer"),  # Lightning
     *("_get_grad_norm", "_get_output_dir", "_wandb"),  # Transformers
     "_instances",  # tqdm
-    *("_flatten", "_flatten_as_ptr"),  # safetensors
 }
-OURS_IN_STRICT_FILES = {"_unit"}  # of ShardedUnit
+OURS_IN_STRICT_FILES = {"_unit", "_tersum_listener"}  # of ShardedUnit, and of a DeepSpeed engine
 # PyTorch 2.16 has dropped this method of its NCCL backend, so has_met() must do without it.
 DROPPED = {"_is_initialized"}
 TAKE_NAMES = {"getattr", "hasattr", "setattr", "delattr", "attrgetter", "import_module", "Patch"}
@@ -96,9 +95,9 @@ def names_for_pytorch():
 
 
 def names_for_deepspeed():
-    """Returns the names in the lists of _deepspeed.py, which are called _OF_..."""
+    """Returns the names in the lists of zero/private.py, which are called _OF_..."""
     found = set()
-    for node in nodes_of(sources()["tersum/torch/_deepspeed.py"]):
+    for node in nodes_of(sources()["tersum/torch/_frameworks/zero/private.py"]):
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]).startswith("_OF_"):
             texts = [one.value for one in ast.walk(node) if isinstance(one, ast.Constant)]
             found.update(" ".join(texts).split())
@@ -186,7 +185,7 @@ def unchecked_names(path, text):
 def test_the_checks_have_every_private_name_that_the_code_uses():
     found = {path: sorted(unchecked_names(path, text)) for path, text in sources().items()}
     lines = [f"{path}: {', '.join(names)}" for path, names in found.items() if names]
-    advice = "Add these to tersum/_private_names.py, or to a list of tersum/torch/_deepspeed.py:"
+    advice = "Add these to tersum/_private_names.py, or to a list of zero/private.py:"
     assert not lines, "\n".join([advice, *lines])
 
 
@@ -207,15 +206,19 @@ def test_the_checks_have_every_private_name_that_the_code_uses():
         ("torch/_compress.py", "sys.modules['torch._planted']", "_planted"),
         ("_patches.py", "Patch(_DDP, 'DistributedDataParallel._planted', _after)", "_planted"),
         ("_patches.py", "Patch(f'{_FSDP}._planted', 'forward', _after)", "_planted"),
-        ("torch/_private_fsdp.py", "self._unit.planted", "planted"),
-        ("torch/_weights/fsdp1.py", "takeover.replace(unit.handle, planted=1)", "planted"),
-        ("torch/_gradients/zero/stage3.py", "optimizer.planted()", "planted"),
+        ("torch/_frameworks/fsdp2/private.py", "self._unit.planted", "planted"),
+        (
+            "torch/_frameworks/fsdp1/weights.py",
+            "takeover.replace(unit.handle, planted=1)",
+            "planted",
+        ),
+        ("torch/_frameworks/zero/stage3.py", "optimizer.planted()", "planted"),
         # Tersum has a method _find() too.
         ("torch/_compress.py", "torch.optim._find", "_find"),
         ("_torch_private.py", "model._find", "_find"),
-        ("torch/_private_fsdp.py", "getattr(unit, '_find', None)", "_find"),
-        ("torch/_gradients/fsdp1.py", "module._find", "_find"),
-        ("torch/_weights/zero.py", "engine._find", "_find"),
+        ("torch/_frameworks/fsdp2/private.py", "getattr(unit, '_find', None)", "_find"),
+        ("torch/_frameworks/fsdp1/gradients.py", "module._find", "_find"),
+        ("torch/_frameworks/zero/weights.py", "engine._find", "_find"),
     ],
 )
 def test_the_scan_finds_a_name_that_is_planted_in_a_copy(path, line, name):

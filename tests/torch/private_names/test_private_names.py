@@ -7,8 +7,11 @@ import torch
 import torch.distributed as dist
 from small_models import Branch, Side, mlp, sgd
 from tersum import _torch_private
-from tersum.torch import _private_fsdp, _private_parameters
 from tersum.torch._backend import extension
+from tersum.torch._frameworks.ddp import private as ddp_private
+from tersum.torch._frameworks.fsdp1 import private as fsdp1_private
+from tersum.torch._frameworks.fsdp2 import private as fsdp2_private
+from tersum.torch._frameworks.fsdp2 import units as fsdp2_units
 from torch.distributed.fsdp import FullyShardedDataParallel, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
@@ -40,19 +43,19 @@ def test_backends_and_timeouts_of_groups(job):
 def ddp(rank):
     side, net = Side(rank), Branch()
     model = side.ddp(net)
-    assert not _torch_private.uses_python_reducer(model)
-    assert not _torch_private.is_under_join(model)
-    assert _torch_private.first_bucket_count(model) == 1
-    assert not _torch_private.has_rebuilt_buckets(model)
-    assert not _torch_private.divides_by_active_ranks(model)
+    assert not ddp_private.uses_python_reducer(model)
+    assert not ddp_private.is_under_join(model)
+    assert ddp_private.first_bucket_count(model) == 1
+    assert not ddp_private.has_rebuilt_buckets(model)
+    assert not ddp_private.divides_by_active_ranks(model)
     for by_initial in True, False:
         with model.join(divide_by_initial_world_size=by_initial):
-            assert _torch_private.is_under_join(model)
-            assert _torch_private.divides_by_active_ranks(model) != by_initial
-    assert _torch_private.unreduced_parameters(model) == []
+            assert ddp_private.is_under_join(model)
+            assert ddp_private.divides_by_active_ranks(model) != by_initial
+    assert ddp_private.unreduced_parameters(model) == []
     net.with_extra = False
     side.loss(model, 0).backward()
-    assert _torch_private.unreduced_parameters(model) == [6, 7]
+    assert ddp_private.unreduced_parameters(model) == [6, 7]
     net = mlp()
     late = side.ddp(
         net,
@@ -60,9 +63,9 @@ def ddp(rank):
         param_to_hook_all_reduce=net[0].weight,
         bucket_cap_mb=25,
     )
-    assert [id(one) for one in _torch_private.delayed_parameters(late)] == [id(net[0].bias)]
+    assert [id(one) for one in ddp_private.delayed_parameters(late)] == [id(net[0].bias)]
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
-        assert _torch_private.uses_python_reducer(side.ddp(mlp()))
+        assert ddp_private.uses_python_reducer(side.ddp(mlp()))
 
 
 def test_ddp(job):
@@ -75,7 +78,7 @@ def sharded(rank):
     model.with_extra = False
     model.body[2].requires_grad_(False)
     model.set_gradient_divide_factor(2.0)
-    (unit,) = _private_fsdp.sharded_units(model)
+    (unit,) = fsdp2_private.sharded_units(model)
 
     class Watching(type(unit.reduce_scatter)):
         def __call__(self, **arguments):
@@ -125,7 +128,7 @@ def reduced_dtypes(rank):
         policy = MixedPrecisionPolicy(computed, reduced)
         fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)), mp_policy=policy)
         model.set_all_reduce_hook(lambda values, seen=seen: seen.append(values.dtype))
-        (unit,) = _private_fsdp.sharded_units(model)
+        (unit,) = fsdp2_private.sharded_units(model)
         before = unit.reduced_dtype()
         model(torch.ones(4, dtype=computed or own)).sum().backward()
         assert seen == [before] == [unit.reduced_dtype()], (own, computed, reduced, of_bias)
@@ -137,33 +140,33 @@ def test_the_dtype_of_a_reduction_is_known_before_the_first_pass(job):
 
 def parameters(rank):
     grid = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("dp", "tp"))
-    assert _private_parameters.root_of(grid["dp"]) == grid
+    assert _torch_private.root_of(grid["dp"]) == grid
     nets = [parallelize_module(mlp(), grid["tp"], {"0": ColwiseParallel()}) for _ in range(2)]
     nets[0][2].tied = nets[0][2].bias
-    (unit,) = _private_fsdp.sharded_units(fully_shard(nets[0], mesh=grid["dp"]))
-    split, _, plain, tied, *_ = _private_parameters.parameters_in(unit)
+    (unit,) = fsdp2_private.sharded_units(fully_shard(nets[0], mesh=grid["dp"]))
+    split, _, plain, tied, *_ = fsdp2_units.parameters_in(unit)
     assert split.layout.placements[0].is_shard(0) and split.layout.mesh == grid["tp"]
     assert (plain.layout, plain.packs_itself) == (None, False)
     assert tied.places == [(nets[0][2], "bias"), (nets[0][2], "tied")]
-    assert _private_parameters.mesh_of(unit) == grid["dp"]
-    assert not _private_parameters.is_gathered(unit)
+    assert fsdp2_units.mesh_of(unit) == grid["dp"]
+    assert not fsdp2_units.is_gathered(unit)
     nets[0].unshard()
-    assert _private_parameters.is_gathered(unit)
-    _private_parameters.set_collectives(unit, "gather", "scatter")
-    (unit,) = _private_fsdp.sharded_units(nets[0])
+    assert fsdp2_units.is_gathered(unit)
+    fsdp2_units.set_collectives(unit, "gather", "scatter")
+    (unit,) = fsdp2_private.sharded_units(nets[0])
     assert (unit.all_gather, unit.reduce_scatter) == ("gather", "scatter")
 
     DistributedDataParallel(nets[1], device_mesh=grid["dp"])
-    assert _private_parameters.layout_under_ddp(nets[1][0].weight).mesh == grid["tp"]
-    assert _private_parameters.layout_under_ddp(nets[1][2].weight) is None
+    assert ddp_private.layout_under_ddp(nets[1][0].weight).mesh == grid["tp"]
+    assert ddp_private.layout_under_ddp(nets[1][2].weight) is None
 
     flat = FullyShardedDataParallel(mlp(), device_id=rank.device)
-    assert _private_parameters.names_inside(*flat.parameters())[:2] == ["0.weight", "0.bias"]
-    assert _private_parameters.flat_root_about_to_run(flat) is flat
-    assert _private_parameters.flat_wrappers_with_shards(flat) == [flat]
-    assert not _private_parameters.is_summoned(flat)
+    assert fsdp1_private.names_inside(*flat.parameters())[:2] == ["0.weight", "0.bias"]
+    assert fsdp1_private.flat_root_about_to_run(flat) is flat
+    assert fsdp1_private.flat_wrappers_with_shards(flat) == [flat]
+    assert not fsdp1_private.is_summoned(flat)
     with flat.summon_full_params(flat):
-        assert _private_parameters.is_summoned(flat)
+        assert fsdp1_private.is_summoned(flat)
 
 
 def test_names_and_holders_of_parameters(job):

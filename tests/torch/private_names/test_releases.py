@@ -7,7 +7,8 @@ import pytest
 import tersum.torch
 import torch
 from tersum import _private_names as names
-from tersum.torch import _deepspeed, _private_fsdp
+from tersum.torch._frameworks.fsdp2 import private as _private_fsdp
+from tersum.torch._frameworks.zero import private as _deepspeed
 
 ROOT = Path(__file__).parents[3]
 

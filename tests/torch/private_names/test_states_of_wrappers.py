@@ -9,8 +9,11 @@ import torch
 import torch.distributed as dist
 from meshes import mesh_of, named_mesh
 from tersum import _beside, _torch_private
-from tersum.torch import _private_fsdp, _private_parameters
-from tersum.torch._private_fsdp import PostBackward, Unsharding, sharded_units
+from tersum.torch._frameworks.ddp import private as ddp_private
+from tersum.torch._frameworks.fsdp1 import private as fsdp1_private
+from tersum.torch._frameworks.fsdp2 import private as fsdp2_private
+from tersum.torch._frameworks.fsdp2 import units as fsdp2_units
+from tersum.torch._frameworks.fsdp2.private import PostBackward, Unsharding, sharded_units
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
@@ -50,7 +53,7 @@ def settings_of_a_unit(rank):
         ((ours, "theirs"), (unit.all_gather, "theirs")),
         (("theirs", ours), ("theirs", unit.reduce_scatter)),
     ):
-        _private_parameters.set_collectives(unit, *given)
+        fsdp2_units.set_collectives(unit, *given)
         Unsharding(unit).wrap_pre_forward(print)
         unit.restore_collectives()
         (now,) = sharded_units(model)
@@ -107,7 +110,7 @@ def roots_and_checkpoints():
     outer, seen = fsdp.fully_shard(nn.Sequential(inner), mesh=mesh_of("cpu", (3,))), []
 
     def roots(*_):
-        seen.append([_private_fsdp.root_about_to_run(m._get_fsdp_state()) for m in (outer, inner)])
+        seen.append([fsdp2_private.root_about_to_run(m._get_fsdp_state()) for m in (outer, inner)])
 
     inner.register_forward_hook(roots)
     roots()
@@ -118,7 +121,7 @@ def roots_and_checkpoints():
     model, seen = nn.Linear(1, 1), []
     optimizer = torch.optim.Adam(model.parameters())
     optimizer.register_step_pre_hook(
-        lambda *_: seen.append(_private_fsdp.is_initialising_optimizer())
+        lambda *_: seen.append(_torch_private.is_initialising_optimizer())
     )
     get_optimizer_state_dict(model, optimizer)
     optimizer.step()
@@ -126,7 +129,7 @@ def roots_and_checkpoints():
 
 
 def units(me):
-    _private_fsdp.require_collectives()
+    fsdp2_private.require_collectives()
     settings_of_a_unit(me.rank)
     hidden_gradients(me.rank)
     replicas_of_a_unit()
@@ -148,26 +151,26 @@ def flat_parameters(me):
     layer.tied = layer.bias
     inner, whole = wrap(layer, "SHARD_GRAD_OP"), wrap(nn.Linear(4, 4), "NO_SHARD")
     model = wrap(nn.Sequential(inner, whole), "FULL_SHARD")
-    assert _private_parameters.flat_wrappers_with_shards(model) == [inner]
-    assert _torch_private.is_flattened(layer.weight)
+    assert fsdp1_private.flat_wrappers_with_shards(model) == [inner]
+    assert fsdp1_private.is_flattened(layer.weight)
     with model.no_sync():
-        assert not _private_parameters.reduces_gradients(model)
-    assert _private_parameters.reduces_gradients(model)
+        assert not fsdp1_private.reduces_gradients(model)
+    assert fsdp1_private.reduces_gradients(model)
 
     def shown():
         return {name: id(one) for name, one in layer.named_parameters(remove_duplicate=False)}
 
     originals, loss = shown(), model(torch.ones(4)).sum()
     views = shown()
-    with _private_parameters.showing_originals(model):
+    with fsdp1_private.showing_originals(model):
         assert shown() == originals
     assert shown() == views != originals
     loss.backward()
-    assert _private_parameters.flat_root_about_to_run(inner) is None
+    assert fsdp1_private.flat_root_about_to_run(inner) is None
 
     if torch.__version__ >= "2.11":
         mesh = named_mesh("cpu", "gloo", dp=2, tp=1)  # With a backend, "dp" gets its own group.
-        assert _private_parameters.unflattened_dimensions(mesh) == [("dp", {0, 1})]
+        assert _torch_private.unflattened_dimensions(mesh) == [("dp", {0, 1})]
 
 
 @pytest.mark.long
@@ -177,30 +180,30 @@ def test_fsdp1_shows_its_original_parameters_between_the_passes(job):
 
 def joins_and_hooks(_):
     model, other = (DistributedDataParallel(nn.Linear(2, 2)) for _ in range(2))
-    assert _torch_private.may_copy_early(model) and not _torch_private.may_run_out_of_inputs(model)
+    assert ddp_private.may_copy_early(model) and not ddp_private.may_run_out_of_inputs(model)
     for name in "find_unused_parameters", "static_graph", "skip_all_reduce_unused_params":
         special = DistributedDataParallel(nn.Linear(2, 2), **{name: True})
-        assert not _torch_private.may_copy_early(special), name
+        assert not ddp_private.may_copy_early(special), name
     with Join([model, other], divide_by_initial_world_size=False):
-        assert _torch_private.may_run_out_of_inputs(model)
-        assert not _torch_private.may_copy_early(model)
-        assert not _torch_private.divides_by_active_ranks(other)
-    assert not _torch_private.may_run_out_of_inputs(model)
+        assert ddp_private.may_run_out_of_inputs(model)
+        assert not ddp_private.may_copy_early(model)
+        assert not ddp_private.divides_by_active_ranks(other)
+    assert not ddp_private.may_run_out_of_inputs(model)
     join = Join([model])
-    _torch_private.begin_join(model, Join([other]))
-    assert not _torch_private.may_run_out_of_inputs(model)
-    _torch_private.begin_join(model, join)
-    assert _torch_private.may_run_out_of_inputs(model)
+    ddp_private.begin_join(model, Join([other]))
+    assert not ddp_private.may_run_out_of_inputs(model)
+    ddp_private.begin_join(model, join)
+    assert ddp_private.may_run_out_of_inputs(model)
     Join([model], throw_on_early_termination=True)
-    assert not _torch_private.may_run_out_of_inputs(model)
+    assert not ddp_private.may_run_out_of_inputs(model)
 
-    assert _torch_private.name_of_communication_hook(model) == ""
+    assert ddp_private.name_of_communication_hook(model) == ""
     model.register_comm_hook("state", allreduce_hook)
-    assert _torch_private.name_of_communication_hook(model) == "allreduce_hook"
-    _torch_private.list_as_communication_hook(model, print)
+    assert ddp_private.name_of_communication_hook(model) == "allreduce_hook"
+    ddp_private.list_as_communication_hook(model, print)
     assert model._comm_hooks == [(print, "state")]
     other._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
-    assert "FP16_COMPRESS" in _torch_private.name_of_communication_hook(other)
+    assert "FP16_COMPRESS" in ddp_private.name_of_communication_hook(other)
 
     alone = dist.new_group([dist.get_rank()], use_local_synchronization=True)
     if (before := _torch_private.count_collectives()) is not None:

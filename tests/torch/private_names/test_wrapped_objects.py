@@ -5,7 +5,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
-from tersum.torch import _compiler, _wrappers
+from tersum.torch import _compiler, _frameworks, _wrappers
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn.parallel import DistributedDataParallel
@@ -39,33 +39,33 @@ def wrap(request, monkeypatch):
 def test_all_outermost_wrappers_are_found_also_if_their_names_share_a_prefix(wrap):
     net, net2, deep = wrap(wrap(nn.Identity())), wrap(nn.Identity()), wrap(nn.Identity())
     model = module_of(nn.Module, net=net, net2=net2, more=nn.Sequential(nn.Identity(), deep))
-    assert _wrappers.wrapped_in(model) == {"net": net, "net2": net2, "more.1": deep}
-    assert _wrappers.wrapped_in(net) == {"": net}
-    assert _wrappers.wrapped_in("no module") == {}
+    assert _frameworks.wrapped_in(model) == {"net": net, "net2": net2, "more.1": deep}
+    assert _frameworks.wrapped_in(net) == {"": net}
+    assert _frameworks.wrapped_in("no module") == {}
 
 
 def test_a_model_is_unwrapped_only_to_a_wrapper_of_all_its_parameters(wrap):
     inner = wrap(wrap(nn.Linear(1, 1)))
-    assert _wrappers.unwrap_model(nn.Sequential(wrap(nn.Identity()), inner)) is inner
+    assert _frameworks.unwrap_model(nn.Sequential(wrap(nn.Identity()), inner)) is inner
     for model in inner, nn.Sequential(inner, nn.Linear(1, 1)), "no module":
-        assert _wrappers.unwrap_model(model) is model
+        assert _frameworks.unwrap_model(model) is model
 
 
 def test_nested_modules_are_resharded_too():
     inner = module_of(Sharded)
     outer = module_of(Sharded, inner=nn.Sequential(inner))
-    _wrappers.reshard(outer)
+    _frameworks.reshard(outer)
     assert outer.is_resharded and inner.is_resharded
 
 
 def test_one_split_parameter_is_tensor_parallelism():
     model = nn.Linear(1, 1)
-    _wrappers.refuse_tensor_parallelism_alone(model)
+    _frameworks.refuse_tensor_parallelism_alone(model)
     with pytest.raises(ValueError, match="^Linear uses tensor parallelism alone"):
-        _wrappers.refuse_tensor_parallelism_alone(model, is_known=True)
+        _frameworks.refuse_tensor_parallelism_alone(model, is_known=True)
     model.bias.full_tensor = None
     with pytest.raises(ValueError, match="tensor parallelism alone"):
-        _wrappers.refuse_tensor_parallelism_alone(model)
+        _frameworks.refuse_tensor_parallelism_alone(model)
 
 
 def optimizer_of(*groups, kind=torch.optim.SGD, **attributes):

@@ -10,10 +10,10 @@ import torch
 import torch.distributed as dist
 from meshes import mesh_of, random
 from small_models import flat, sgd
-from tersum.torch._gradients import fsdp1
-from tersum.torch._gradients.exchange import about
+from tersum.torch._frameworks.fsdp1 import gradients as fsdp1
 from tersum.torch._gradients.pieces import Piece, PieceSums, SharedSums, cut
 from tersum.torch._gradients.rules import Choice
+from tersum.torch._gradients.saved_bytes import about
 from tersum.torch._groups import backend_of
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy

@@ -8,7 +8,7 @@ import tersum.torch
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
-from tersum.torch._gradients.shards.flight import Flight
+from tersum.torch._frameworks.fsdp2.flight import Flight
 from torch.distributed.fsdp import fully_shard
 
 pytestmark = pytest.mark.long

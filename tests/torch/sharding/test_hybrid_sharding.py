@@ -7,7 +7,7 @@ import torch.distributed as dist
 from linked_hosts import interface_bytes, link_bytes, run_on_hosts
 from meshes import Net, Sums, add_up, exact, flat, loss_of, mesh_of, shard
 from small_models import sgd
-from tersum.torch import _private_fsdp
+from tersum.torch._frameworks.fsdp2 import private as _private_fsdp
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 

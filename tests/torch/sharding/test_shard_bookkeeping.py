@@ -8,9 +8,9 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from meshes import Net, Sums, add_up, exact, mesh_of, shard
-from tersum.torch._gradients import shards
-from tersum.torch._gradients.clipping import Norms
-from tersum.torch._gradients.shards.reductions import NoAllReduce
+from tersum.torch._feedback.clipping import Norms
+from tersum.torch._frameworks.fsdp2 import units as fsdp2_units
+from tersum.torch._frameworks.fsdp2.reductions import NoAllReduce
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
@@ -54,7 +54,7 @@ def counts_and_measures(me):
         model = sharded(shape)
         tt.compress(model, "topk:ratio=0.01").close()
         assert torch.equal(-add_up(model, [exact(0, me.rank)]), gradients.mean(0)), shape
-    assert shards.has_shards(sharded((2, 2))) and not shards.has_shards(sharded((4, 1)))
+    assert fsdp2_units.has_shards(sharded((2, 2))) and not fsdp2_units.has_shards(sharded((4, 1)))
 
 
 @pytest.mark.long
@@ -154,16 +154,16 @@ def finds_units(_):
     mesh = mesh_of("cpu", (2,))
     for name, right in ("", True), ("second", False):
         net = shard(Net(), mesh)
-        assert shards.will_gather(net)
+        assert fsdp2_units.will_gather(net)
         net.get_submodule(name).unshard()
-        assert shards.will_gather(net) == right, name
+        assert fsdp2_units.will_gather(net) == right, name
     alone = sharded((2,))
-    assert shards.will_gather(alone)
+    assert fsdp2_units.will_gather(alone)
     alone.unshard()
-    assert not shards.will_gather(alone)
+    assert not fsdp2_units.will_gather(alone)
     net = Net()
     fully_shard([net.first, net.second], mesh=mesh)
-    assert [len(unit.sizes) for unit in shards.units_in(fully_shard(net, mesh=mesh))] == [4, 4]
+    assert [len(unit.sizes) for unit in fsdp2_units.units_in(fully_shard(net, mesh=mesh))] == [4, 4]
 
 
 @pytest.mark.long

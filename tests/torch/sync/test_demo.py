@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from demo_support import Model, Reference, drawn_gradient, train, weights
-from tersum.torch._checkpoints import carrier
+from tersum.torch._feedback import fetching
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
@@ -169,7 +169,7 @@ def test_the_file_of_rank_0_has_all_momenta(job, capfd):
 
 
 def as_their_parent(rank):
-    carrier.replicas.has_started_others = lambda _: rank.rank == 0
+    fetching.has_started_others = lambda _: rank.rank == 0
     model, optimizer = make(rank)
     train(model, optimizer, rank, range(2))
     dist.destroy_process_group()

@@ -10,7 +10,7 @@ from meshes import mesh_of, random
 from tersum import _waits
 from tersum.torch._compressed import compressed_bytes
 from tersum.torch._counters import Counters, Hosts
-from tersum.torch._private_fsdp import sharded_units
+from tersum.torch._frameworks.fsdp2.private import sharded_units
 from tersum.torch._weights import require_same
 from tersum.torch._weights.delta import Deltas
 from torch import nn

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 from tersum.torch._budget import USUAL, Budget, budget_of, budgets
-from tersum.torch._private_parameters import ShardedParameter
+from tersum.torch._frameworks.fsdp2.packed import is_packed, look_like_codes
+from tersum.torch._frameworks.fsdp2.units import ShardedParameter
 from tersum.torch._takeover import Takeover
 from tersum.torch._weights import VARIABLE, delta_spec_of, spec_of, untrained
 from tersum.torch._weights.delta import place_of
-from tersum.torch._weights.packed import is_packed, look_like_codes
 from torch import nn
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 1)

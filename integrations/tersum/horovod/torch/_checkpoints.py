@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from tersum import _placeholders
-from tersum._placeholders import KEY, Contents, States, distributed
+from tersum import _entries
+from tersum._entries import KEY, States
+from tersum._feedback import placeholders as _placeholders
+from tersum._feedback.placeholders import Contents, distributed
 from tersum._tensors import array_of
 
 _OLD_KEY = "tersum_residuals"  # in the first parameter group, until 2.0.0
@@ -142,11 +144,11 @@ def _joined(states: Sequence[Mapping[str, Any]] | None, rank: int) -> Residuals 
 
 def residuals_in(state: Mapping[str, Any], optimizer: Any, rank: int) -> Residuals | None:
     """Returns what a state that `optimizer` has loaded holds for `rank`, or None."""
-    if entries := _placeholders.first_group(state).get(_OLD_KEY):
+    if entries := _entries.first_group(state).get(_OLD_KEY):
         entry = entries.get(f"rank{rank}") or next(iter(entries.values()))
         return Residuals(**entry) if isinstance(entry, Mapping) else Residuals(*entry)
-    saved = _placeholders.states_in(state, functools.partial(_steps_of, optimizer))
-    if _placeholders.is_placeholder(saved):
+    saved = _entries.states_in(state, functools.partial(_steps_of, optimizer))
+    if _entries.is_placeholder(saved):
         saved = saved.contents.states()
     return _joined((saved or {}).get(_MODEL), rank)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from typing import Any
 
@@ -28,10 +29,19 @@ class LossScale:
     def listen(self, is_needed: bool) -> None:
         """Starts or stops. Only state needs the scale, and reading it waits for the GPU."""
         if is_needed and self._undo is None:
-            self._undo = _patches.LOSS_SCALE.add_method(self._note)
+            undo = contextlib.ExitStack()
+            undo.callback(_patches.LOSS_SCALE.add_method(self._note))
+            # The first gradients may arrive inside unscale_(), which then creates the watch of the
+            # loop. The watch hears of that call's end only if the patch was there before.
+            for patch in (patch for patch in _patches.REWRITES if patch.exists):
+                undo.callback(patch.add_method(self._keep_patch, only_looks=True))
+            self._undo = undo.close
         elif not is_needed and self._undo is not None:
             self._undo()
             self._undo = None
+
+    def _keep_patch(self, is_done: bool) -> None:
+        """Does nothing. A patch stays installed only while it has a listener."""
 
     def _note(self, scaler: Any, outputs: Any) -> None:
         if not scaler.is_enabled():

@@ -16,7 +16,7 @@ from tersum import _beside, _devices
 from tersum._exchange import kept, marks
 from tersum._exchange.checkpoint import about
 from tersum._exchange.fetch import hand_out
-from tersum._loops import ROWS, LoopWatch, Owed, Parts
+from tersum._feedback.loops import ROWS, LoopWatch, Owed, Parts
 from tersum._momentum import momenta_to_undo, momentum_of
 from tersum._muon import matrices_of
 from tersum._velocity import load_velocities, velocities_of

@@ -10,12 +10,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from .. import _agreement, _compress, _groups
-from .._checkpoints.entry import FORMAT, require_known_format
+from .. import _agreement, _groups
+from .._frameworks import reshard, unwrap_model
 from .._gradients import boundary
 from .._gradients.forward import Hook
+from .._resume.entry import FORMAT, require_known_format
 from .._weights import untrained
-from .._wrappers import reshard, unwrap_model, unwrap_optimizer
+from .._wrappers import unwrap_optimizer
 from . import policy
 from .kinds import is_first_rank, kind_of
 from .policy import Options
@@ -51,7 +52,7 @@ class Attachment(abc.ABC):
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
         self.optimizers = [] if self.is_saved_by_engine else list(map(unwrap_optimizer, optimizers))
         reshard(model)
-        self.groups = _compress.groups_of(model)
+        self.groups = kind.framework.groups()
         with _agreement.called_by(problem=options.problem, is_attached=True):
             self._start(model)
         self._backends = list(map(_groups.backend_of, self.groups))

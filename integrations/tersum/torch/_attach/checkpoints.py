@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .. import _groups
-from .._checkpoints.replicas import from_bytes, to_bytes
+from .._resume.replicas import from_bytes, to_bytes
 from . import policy
 from .attachment import Attachment, State
 from .kinds import kind_of

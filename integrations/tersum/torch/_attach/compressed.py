@@ -11,10 +11,8 @@ from ..._output import Log
 from .. import _compress, _interruptions
 from .._gradients import boundary
 from .._gradients.forward import weakly
-from .._gradients.owed import may_owe
 from .._gradients.reducer import Reducer
 from .._gradients.rollback import steps_of
-from .._gradients.zero.checkpoints import catch_up
 from . import policy
 from .attachment import Attachment, State
 from .kinds import kind_of
@@ -40,7 +38,8 @@ class CompressAttachment(Attachment):
             weights=options.weights,
             accumulation=options.accumulation,
         )
-        reducer._is_attached, reducer._before_change = True, weakly(self.complete_load)
+        reducer._is_attached, self.listener = True, _compress.listener_of(model)
+        self.listener.before_change = weakly(self.complete_load)
         self._add_optimizers(self.optimizers)
 
     @property
@@ -59,11 +58,11 @@ class CompressAttachment(Attachment):
 
     @property
     def has_state(self) -> bool:
-        return self.handle.has_state or may_owe(self.handle._source)
+        return self.listener.needs_entry
 
     @property
     def has_sent_gradients(self) -> bool:
-        return self.size == 1 or self.handle.is_closed or self.handle._source.steps > 0
+        return self.size == 1 or self.handle.is_closed or self.listener.source.steps > 0
 
     # ---- the step number ----
 
@@ -75,7 +74,7 @@ class CompressAttachment(Attachment):
         if not torch.is_grad_enabled():  # one rank may evaluate alone
             return
         if self._deferred or self._lacks_step:
-            if self.handle._rollback is None or kind_of(self.model()).must_start_in_forward():
+            if self.listener.rollback is None or kind_of(self.model()).must_start_in_forward():
                 self.complete_load()
         elif self._guessed_step is not None and self._guessed_step != self.handle.step:
             self._check_guessed_step()
@@ -117,9 +116,9 @@ class CompressAttachment(Attachment):
         """Returns a stateless compressor's step number. After a signal, that of the weights."""
         if self._lacks_step:
             return steps_of(self.optimizers)
-        watch = self.handle._boundary
+        watch = self.listener.updates
         is_exact = watch.has_seen_update and _interruptions.is_urgent()
-        return max(0, int(self.handle.step - (is_exact and watch.unapplied(self.handle._source))))
+        return max(0, int(self.handle.step - (is_exact and watch.unapplied(self.listener.source))))
 
     # ---- checkpoints ----
 
@@ -144,9 +143,9 @@ class CompressAttachment(Attachment):
         """
         if self._deferred:
             return self._deferred[self.rank % len(self._deferred)]
-        reducer = self.handle
+        content: State | str
         if self.has_state:
-            content = reducer._boundary.read(reducer._source, reducer._save_own)
+            content = self.listener.read(self.listener.save_own)
         else:
             content = boundary.attempt(lambda: {"step": self._step_to_save()}, "")
         return content if isinstance(content, str) else self._with_header(content)
@@ -158,7 +157,7 @@ class CompressAttachment(Attachment):
 
         checkpoint: The path of the checkpoint's folder.
         """
-        catch_up(self.handle._source, checkpoint)
+        kind_of(self.model()).catch_up(self.listener.source, checkpoint)
 
     def load_later(self, states: list[State]) -> None:
         """Keeps `states`, so that the next step's complete_load() passes them to load()."""
@@ -171,7 +170,7 @@ class CompressAttachment(Attachment):
     def _load(self, states: list[State]) -> None:
         if "step" not in states[0]:
             has_all = states[0]["size"] == self.size and len(states) > 1
-            self.handle._load_own([states[self.rank]] if has_all else states)
+            self.listener.load_own([states[self.rank]] if has_all else states)
         elif self.has_state:
             self.resume_without("the checkpoint used a stateless compressor")
         else:  # A signal may find the ranks a step apart.

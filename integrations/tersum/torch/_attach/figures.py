@@ -22,6 +22,7 @@ from .. import _weights
 from .._gradients import local
 from .._weights.untrained import Gatherer
 from .attachment import Attachment
+from .compressed import CompressAttachment
 from .estimates.choices import NONE
 from .parts import Parts
 
@@ -37,10 +38,12 @@ class Entry(NamedTuple):
 
 def _counters_of(holder: Attachment | Gatherer) -> Counter[str]:
     """Returns what a model has sent so far. Unlike statistics(), it waits for no gradient."""
-    handle = holder.handle if isinstance(holder, Attachment) else holder
-    if (source := getattr(handle, "_source", None)) is None or handle._last_counters:
-        return Counter(handle.statistics())  # That of sync() or of a closed model never waits.
-    return Counter((handle._counters or source._counters).read(0, source.exchanges()))
+    source = holder._source if isinstance(holder, Gatherer) else None
+    if isinstance(holder, CompressAttachment) and not holder.handle.is_closed:
+        source = holder.listener.source
+    if source is None:
+        return Counter(holder.statistics())  # That of sync() or of a closed model never waits.
+    return Counter(source.counters.read(0, source.exchanges()))
 
 
 def _spec_of(holder: Attachment | Gatherer) -> str:

@@ -12,8 +12,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from .._compress import is_compressed, reducer_of
-from .._gradients.tap import all_parameters
+from .._compress import is_compressed, listener_of
+from .._frameworks import all_parameters
 from .kinds import kind_of
 
 # These models wait for a backward pass. Each has the GradScaler that has scaled its loss, if any.
@@ -68,4 +68,4 @@ def start_waiting(
         with kind_of(model).before_backward():
             start(model)
         if is_compressed(model) and scaler is not None:
-            reducer_of(model)._note_scaler(scaler)
+            listener_of(model).note_scaler(scaler)

@@ -10,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 
 from ..._output import Log
-from .._wrappers import wrapped_in
+from .._frameworks import wrapped_in
 from . import checkpoints, figures
 from .attachment import State
 from .compressed import CompressAttachment

@@ -11,7 +11,7 @@ import torch
 
 from ..._optimizers import flags, living, note, optimizers_of
 from ..._tensors import trainable
-from .._gradients.tap import all_parameters
+from .._frameworks import all_parameters
 from .._wrappers import parameters_of, unwrap_optimizer
 
 __all__ = ["living", "note", "optimizers_of"]

@@ -12,13 +12,18 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+from .._frameworks import (
+    all_parameters,
+    is_data_parallel,
+    refuse_tensor_parallelism_alone,
+    unwrap_model,
+    wrapped_in,
+)
 from .._gradients import rules
-from .._gradients.tap import all_parameters
 from .._weights.untrained import Gatherer, gatherer_of
-from .._wrappers import refuse_tensor_parallelism_alone, unwrap_model, wrapped_in
 from . import driver
 from .attachment import Attachment, attachment_of
-from .kinds import KINDS, kind_of
+from .kinds import all_kinds, kind_of
 from .optimizer_state import optimizers_of
 from .policy import Options, Policy
 from .records import record_of
@@ -55,7 +60,7 @@ def _trained_parts(model: Any, optimizers: Sequence[Any]) -> dict[str, tuple[Any
     If `model` is such a module itself, it is the only entry, named "". Otherwise these are its
     outermost such submodules. Raises ValueError if none is trained.
     """
-    if kind_of(model).wraps(model):
+    if is_data_parallel(model):
         return {"": (model, optimizers)}
     whole, wrapped, found = unwrap_model(model), wrapped_in(model), {}
     for name, part in wrapped.items():
@@ -102,7 +107,7 @@ class Watcher:
         Watcher._latest, self._policy = self, policy
         self._gatherers: list[weakref.finalize[..., Any]] = []
         self._ended: Counter[str] = Counter()  # the counters of models that have been freed
-        listeners = [one for kind in KINDS for one in kind.gather_patches(self._tell).items()]
+        listeners = [one for kind in all_kinds() for one in kind.gather_patches(self._tell).items()]
         self._undo = [patch.add(one) for patch, one in listeners if patch.module in sys.modules]
 
     def _tell(self, model: Any, part: int | None) -> None:

@@ -5,12 +5,26 @@ from __future__ import annotations
 import collections
 import dataclasses
 import weakref
-from typing import Any
+from typing import Any, Protocol
 
-from .._gradients.zero.checkpoints import Loaded
 from .estimates.plans import Plan
 from .policy import Options
 from .states import UNDECIDED, Notes, State
+
+
+class Loaded(Protocol):
+    """A checkpoint that a framework has loaded before Tersum has set its model up."""
+
+    @property
+    def note(self) -> dict[str, Any] | None:
+        """What Tersum has saved in it, if anything."""
+
+    @property
+    def has_residuals(self) -> bool:
+        """Whether the run is meant to go on with residuals."""
+
+    def restore(self, source: Any, /) -> None:
+        """Does to the model's Source what a load after the setup would have done. Collective."""
 
 
 @dataclasses.dataclass(eq=False)

@@ -2,34 +2,63 @@
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
 
-from ... import _optimizers
-from .._checkpoints import carrier, entry
-from .._gradients.tap import all_parameters
+from ... import _optimizers, _patches
+from .._compiler import hide_package
+from .._frameworks import all_parameters
+from .._resume import entry
+from .._resume.restorer import Restorer, will_restore
 from .._wrappers import parameters_of
 from . import boundary, checkpoints
 from .attachment import Attachment
 from .compressed import CompressAttachment
 from .records import record_of
 
+# The watches that deliver the residuals of the models that were handed back.
+_delivering: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
-def carrier_of(attachment: CompressAttachment) -> carrier.Carrier:
-    """Makes optimizers save the state of a model that has been taken over. It may be collective."""
-    options, record = attachment.options, record_of(attachment.model())
-    made = carrier.Carrier(attachment, options.is_dense)
+
+def restorer_of(attachment: CompressAttachment) -> Restorer:
+    """Makes optimizers restore the state of an attached model, and save any residuals.
+
+    It may be collective.
+    """
+    if not attachment.has_state:
+        return Restorer(attachment, attachment.options.is_dense)
+    from .._feedback.carrier import Carrier
+
+    made, record = Carrier(attachment), record_of(attachment.model())
     made.is_exact = True  # A resume from rank 0's file alone is then bitwise identical.
     made.on_fetched = lambda size: record.counters.update(fetched=size)
     return made
 
 
-def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
-    """Adds Tersum's entry to `state`, the result of optimizer.state_dict(), if it has one."""
-    if any(one.has_state for one in carrier.carriers()):
-        boundary.cross()  # An error must not silently cost a checkpoint its residuals.
-    carrier.on_save(state, optimizer)
+def listeners_for_saves() -> dict[_patches.Patch, _patches.Function]:
+    """Loads error feedback, and returns the listeners that put residuals into checkpoints."""
+    from .._feedback import carrier
+
+    def on_save(state: dict[str, Any], optimizer: Optimizer, /, *_: Any, **__: Any) -> None:
+        if carrier.carriers():
+            boundary.cross()  # An error must not silently cost a checkpoint its residuals.
+        carrier.on_save(state, optimizer)
+
+    hide_package()
+    return {_patches.SAVED_OPTIMIZER: on_save, **carrier.DISTRIBUTED_LISTENERS}
+
+
+def hand_back(attachment: CompressAttachment, close: Callable[[], object]) -> None:
+    """Calls close(), and lets the next optimizer steps deliver the residuals. Collective."""
+    if attachment.has_state:
+        from .._feedback.carrier import follow_hand_back
+
+        watch = follow_hand_back(attachment.listener, attachment.rank, attachment.size)
+        _delivering[attachment.model()] = watch
+    attachment.listener.hand_back(close)
 
 
 def catch_up(living: list[Any]) -> None:
@@ -58,7 +87,7 @@ def release(model: Any) -> bool:
     It leaves that alone if the program's own compress() will restore it.
     """
     parameters = all_parameters(model)
-    if carrier.carries(parameters):
+    if will_restore(parameters):
         return False
     found, _ = entry.take(parameters)
     entry.forget_with_optimizers()  # A framework may have given them other parameters.

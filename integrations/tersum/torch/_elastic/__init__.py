@@ -9,9 +9,10 @@ from typing import Any
 from torch.nn import Module
 
 from ..._private_names import OLDEST_FOR_ALL, require_release
+from .._registry import job_of
 from .._wrappers import left_off, parameters_of, unwrap_optimizer
 from . import order
-from .job import NO_DEMO, Job, job_of, unwrapped
+from .job import NO_DEMO, Job, unwrapped
 from .member import Member
 from .reducer import compress_by_default
 from .replay import Replay

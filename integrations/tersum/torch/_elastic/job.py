@@ -16,8 +16,8 @@ import torch
 from torch.utils.data import IterableDataset, default_collate
 
 from ..._elastic import ElasticJob
-from .. import _interruptions
-from .._wrappers import unwrap_model
+from .. import _interruptions, _registry
+from .._frameworks import unwrap_model
 from .checkpoints import Checkpoints
 from .data import Loader, Samples
 from .gradients import ElasticGradients
@@ -31,7 +31,6 @@ NO_DEMO = (
     "DeMo needs a fixed group of ranks, so it does not work with elastic(): use another optimizer, "
     "with compress() or sync()"
 )
-_jobs: list[Job] = []  # until they are closed
 
 
 class Job:
@@ -66,7 +65,7 @@ class Job:
         self._method: Method | None = None
         self._reducer: Any = None  # what compress() has returned
         self._loop: object = None  # identifies the latest loop of batches() or steps()
-        _jobs.append(self)
+        _registry.jobs.append(self)
 
     @property
     def step(self) -> int:
@@ -110,8 +109,8 @@ class Job:
         With it the library checks that a rank which has replayed missed steps equals the others.
         """
         assert self._method is not None
-        is_sharded, hash_state = self._member.is_sharded, self._method.hash_state
-        return on_temporary_thread(hash_state)() if is_sharded else hash_state()
+        hash_state = self._method.hash_state
+        return on_temporary_thread(hash_state)() if self._member.is_sharded else hash_state()
 
     def _choose(self, make: Callable[[Steps], _Method]) -> _Method:
         """Sets how the job averages, by compress() or by sync(), and returns that Method.
@@ -144,7 +143,7 @@ class Job:
         first call also finds the schedulers and the GradScaler. Raises RuntimeError after close(),
         and ValueError if their state or the model's could not be sent to a joining rank.
         """
-        if self not in _jobs:
+        if self not in _registry.jobs:
             raise RuntimeError("this rank has left the elastic job")
         if self._method is None:
             self._choose_default(self)
@@ -313,7 +312,7 @@ class Job:
                 torch.save(state, "job.pt")
         """
         progress = self._method.checkpoint_progress() if self._method else self._state.progress
-        return self._checkpoints.save(progress, all_ranks, is_closed=self not in _jobs)
+        return self._checkpoints.save(progress, all_ranks, is_closed=self not in _registry.jobs)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a state_dict() that any one member has saved. Call it before the first step.
@@ -368,11 +367,15 @@ class Job:
         """
         self._close(is_exiting=self._signals.is_terminated or _interruptions.is_urgent())
 
+    def _trains(self, model: Any) -> bool:
+        """Returns whether this is the job's model, which may be compiled or wrapped."""
+        return self._state.model is unwrapped(model)
+
     def _close(self, is_exiting: bool) -> None:
         """Implements close(). `is_exiting` tells whether the process is about to end."""
-        if self not in _jobs:
+        if self not in _registry.jobs:
             return
-        _jobs.remove(self)
+        _registry.jobs.remove(self)
         try:
             self._checkpoints.before_leave(is_exiting)
             self._signals.wait(self._native.leave)
@@ -390,18 +393,14 @@ def unwrapped(model: Any) -> Any:
     return unwrap_model(getattr(model, "_orig_mod", model))
 
 
-def job_of(model: Any) -> Job | None:
-    """Returns the model's open elastic job, or None. The model may be compiled or wrapped."""
-    inner = unwrapped(model) if _jobs else None
-    return next((job for job in _jobs if job._state.model is inner), None)
-
-
 def refuse_demo(parameters: Iterable[torch.Tensor]) -> None:
     """Raises ValueError if any of `parameters` is in the model of an open elastic job.
 
     The DeMo optimizer calls it, because it needs a fixed group of ranks.
     """
-    if not {p for job in _jobs for p in job._state.model.parameters()}.isdisjoint(parameters):
+    if not {p for job in _registry.jobs for p in job._state.model.parameters()}.isdisjoint(
+        parameters
+    ):
         raise ValueError(NO_DEMO)
 
 
@@ -411,7 +410,7 @@ def _leave_all() -> None:
 
     After an uncaught exception without a SIGTERM it only disconnects, so the residuals are lost.
     """
-    for job in [job for job in _jobs if job._pid == os.getpid()]:
+    for job in [job for job in _registry.jobs if job._pid == os.getpid()]:
         if hasattr(sys, "last_value") and not job._signals.is_terminated:
             job._native.close()  # the program has failed, and the others need not wait
         else:

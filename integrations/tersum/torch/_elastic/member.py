@@ -9,14 +9,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 
 from ... import _devices
 from ..._model_sync import takes
 from ..._tensors import as_real
 from .. import _groups
+from .._frameworks import framework_of, reshard
 from .._replicas import has_flat_shards, is_spread, local
-from .._wrappers import is_deepspeed, is_sharded
 
 _BUCKET_BYTES = 1 << 25  # of an all-gather inside the member
 _ON_ANY_GPU = "diloco:offload=none"  # a sync method that works on the GPU if the build can
@@ -54,15 +53,15 @@ def _group_of(model: Module) -> dist.ProcessGroup | None:
     Raises ValueError for DeepSpeed, FullyShardedDataParallel, tensor parallelism and models that
     are only partly sharded.
     """
-    if isinstance(model, DistributedDataParallel):
-        group: dist.ProcessGroup = model.process_group
-        return group
-    if is_deepspeed(model) or has_flat_shards(model):
-        kind = "DeepSpeed" if is_deepspeed(model) else "FullyShardedDataParallel"
+    framework = framework_of(model)
+    if framework.is_replicated:
+        return framework.groups()[0]
+    if framework.owns_step or has_flat_shards(model):
+        kind = "DeepSpeed" if framework.owns_step else "FullyShardedDataParallel"
         raise ValueError(
             f"elastic() does not support {kind}: use fully_shard(), DDP or a plain model"
         )
-    if is_sharded(model):
+    if framework.has_sharded_parameters:
         return _group_of_shards(model)
     if any(map(is_spread, model.parameters())):
         raise ValueError(
@@ -86,9 +85,10 @@ class Member:
         It also reshards an FSDP model. Raises ValueError unless the model is plain, in DDP, or
         sharded by fully_shard() alone.
         """
-        self.model, self.is_sharded = model, is_sharded(model)
-        self.is_ddp = isinstance(model, DistributedDataParallel)
-        self.module: Module = model.module if isinstance(model, DistributedDataParallel) else model
+        framework = framework_of(model)
+        self.model, self.is_sharded = model, framework.has_sharded_parameters
+        self.is_ddp = framework.is_replicated
+        self.module: Module = framework.module
         self.kind = "DDP" if self.is_ddp else "FSDP" if self.is_sharded else "a plain model"
         self.reshard()
         self._group = _group_of(model)
@@ -97,8 +97,8 @@ class Member:
 
     def reshard(self) -> None:
         """Frees the unsharded parameters that FSDP keeps after a forward pass without backward."""
-        for module in filter(is_sharded, self.model.modules() if self.is_sharded else ()):
-            module.reshard()  # type: ignore[operator]
+        if self.is_sharded:
+            reshard(self.model)
 
     def device_for(self, method: str = _ON_ANY_GPU) -> torch.device:
         """Returns the device on which to average the model: its GPU if possible, else the CPU.

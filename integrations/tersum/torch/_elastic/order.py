@@ -6,24 +6,21 @@ the job.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Sequence
 from typing import Any
 
 from torch.nn import Module
 
+from .._registry import reducers, syncs
+
 _ORDER = "call elastic() first, and then {}()"
 _BY_LAUNCHER = ". If Tersum attaches to the job, call elastic() before the model's first step"
-
-syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the open results of sync(), outside any job
-# The open Reducers outside any job. True if its options are those of compress(model) alone.
-reducers: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
 def _reducers_of(model: Module) -> list[Any]:
     """Returns the open Reducers of the model and of its submodules."""
     modules = set(model.modules())
-    return [one for one in reducers if not one.is_closed and one._model() in modules]
+    return [one for one in reducers if not one.is_closed and one._control.model() in modules]
 
 
 def refuse_earlier_steps(model: Module, optimizers: Sequence[Any]) -> None:
@@ -39,7 +36,7 @@ def refuse_earlier_steps(model: Module, optimizers: Sequence[Any]) -> None:
                 "sync() was called before elastic(), so it cannot reach the job's other members: "
                 f"{_ORDER.format('sync')}, or close() the earlier sync(){_BY_LAUNCHER}"
             )
-    if any(getattr(one._source, "_overlap", None) for one in _reducers_of(model)):
+    if any(one._source.overlap for one in _reducers_of(model)):
         raise ValueError(
             "overlap() was called before elastic(), but an elastic job applies each step whole or "
             "not at all: leave overlap() out, and unset TERSUM_TORCH_OVERLAP"

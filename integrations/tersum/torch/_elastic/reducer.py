@@ -9,13 +9,14 @@ from typing import Any, NoReturn
 from ... import _momentum, _muon, _patches
 from ..._exchange import muon as presets
 from ..._output import Log
+from .._feedback.job import JobFeedback
+from .._feedback.scales import Scales
+from .._frameworks import framework_of
 from .._gradients import privacy
-from .._gradients.clipping import Norms
 from .._gradients.forward import Hook
 from .._gradients.reducer import Reducer
 from .._gradients.rules import Choice
-from .._gradients.scales import Scales
-from .._gradients.shards import Shards
+from .._gradients.source import Source
 from .._weights import spec_of, untrained
 from . import order
 from .gradients import ElasticGradients
@@ -31,7 +32,7 @@ def compress_job(
     check_every: int | None = None,
     weights: str = "",
     follow: bool = True,
-) -> ElasticReducer:
+) -> Reducer:
     """Implements compress() for a model in an elastic job, and returns the job's reducer.
 
     It is collective over the model's ranks. Raises ValueError if the job already uses compress() or
@@ -62,7 +63,8 @@ def compress_job(
             _momentum.warn_if_too_coarse(optimizer, job._statistics())
 
     gradients.after_first_steps = report
-    return ElasticReducer(job, gradients, scaler, follow, spec)
+    reducer = job._reducer = Reducer(JobControl(job, gradients, scaler, follow, spec))
+    return reducer
 
 
 def compress_by_default(job: Job) -> None:
@@ -87,10 +89,10 @@ class _SharedScales:
         self.state_dict, self.load_state_dict = scales.save, scales.load
 
 
-class ElasticReducer(Reducer):
-    """What compress() returns for a model in an elastic job. Its state is the job's state."""
+class JobControl:
+    """Does the work of an elastic job's Reducer, whose state is the job's state."""
 
-    _is_stateful = True  # whenever it follows clipping, since a job never drops its residuals
+    has_state = True  # A checkpoint needs state_dict() for the position in the data.
 
     def __init__(
         self,
@@ -100,7 +102,7 @@ class ElasticReducer(Reducer):
         follow: bool = False,
         weights: str = "",
     ) -> None:
-        """Becomes the job's reducer and installs its hooks. Collective over the model's ranks.
+        """Installs the hooks of the job's reducer. Collective over the model's ranks.
 
         gradients: what averages the job's gradients. With None, nothing is installed or
             communicated, and the reducer only passes calls on to the job.
@@ -108,51 +110,42 @@ class ElasticReducer(Reducer):
         follow: whether residuals are adjusted for clip_grad_norm_() and for any GradScaler.
         weights: the spec for the weight all-gathers of a fully_shard() model, or empty for FSDP's.
         """
-        self._job, self._model = job, weakref.ref(job._state.model)
-        self._is_ddp = False  # clipping always sees gradients averaged over all members
-        self._scales, self._versions, self._last_counters = None, {}, None
+        self._job, self.model = job, weakref.ref(job._state.model)
         self._undo = contextlib.ExitStack()
-        self._shards: Shards | None = None
+        self._shards: Source | None = None
         if gradients is None:
             return
-        job._reducer, state = self, job._state
+        state = job._state
         if job._member.is_ddp:
             hook = Hook(gradients.before_forward)
             self._undo.callback(state.model.register_forward_pre_hook(hook).remove)
         if job._member.any(bool(weights)):
-            self._shards = Shards(state.model, None, weights or "none")
+            self._shards = (
+                framework_of(state.model)
+                .load("gradients")
+                .gather_weights(state.model, weights or "none")
+            )
+            assert self._shards is not None
             self._undo.callback(self._shards.close)
         if scaler is not None and not any(scaler is one for one in state.others.values()):
             state.others["GradScaler"] = scaler
         if not job._member.any(job._native.has_state) or not (follow or scaler is not None):
             return
-        self._scales = Scales(job._member.backends, gradients.residuals)
-        state.method_state["compress()"] = _SharedScales(self._scales)
-        gradients.before_backward = self._begin_backward
+        self._feedback = JobFeedback(job._state, job._member.backends, gradients.residuals)
+        state.method_state["compress()"] = _SharedScales(self._feedback.scales)
+        gradients.before_backward = self._feedback.before_backward
         if follow:
-            self._listen(_patches.CLIPPING, self._limit)
-
-    def _begin_backward(self) -> Norms | None:
-        """Rescales the residuals for a new loss scale and for the last step's clipping.
-
-        It runs before a step's first gradient is sent. Returns an object that collects the gradient
-        norms of this backward pass, or None if clipping does not need them.
-        """
-        assert self._scales is not None
-        self._scales.follow_scaler_of_job(self._job._state.scaler)
-        return self._scales.norms_of_backward(None)  # a new member's weights have other versions
+            self._undo.callback(_patches.CLIPPING.add_method(self._feedback.limit))
 
     def statistics(self) -> dict[str, int]:
-        """Returns the job's traffic counters by name, which stay as they are after close().
+        """Returns the job's traffic counters by name.
 
         With weights=, the FSDP collectives among this model's ranks count too.
         """
-        if self._last_counters is not None:
-            return dict(self._last_counters)
         inside = self._shards.statistics() if self._shards else {}
         return {name: one + inside.get(name, 0) for name, one in self._job._statistics().items()}
 
-    def _state_dict(self, all_ranks: bool, has_fixed_keys: bool) -> dict[str, Any]:
+    def state_dict(self, all_ranks: bool, has_fixed_keys: bool) -> dict[str, Any]:
         """Returns job.state_dict(all_ranks). `has_fixed_keys` is ignored."""
         return self._job.state_dict(all_ranks)
 
@@ -160,18 +153,22 @@ class ElasticReducer(Reducer):
         """Restores the job's state, as job.load_state_dict() does."""
         self._job.load_state_dict(state)
 
-    def close(self) -> None:
-        """Removes the reducer's hooks, and leaves the job as job.close() does, only once."""
-        if self._last_counters is None:
-            self._last_counters = self.statistics()
-            self._undo.close()
-            self._job.close()
+    def close(self) -> dict[str, int]:
+        """Removes the reducer's hooks, leaves the job, and returns the last counters."""
+        counters = self.statistics()
+        self._undo.close()
+        self._job.close()
+        return counters
 
     @property
-    def has_state(self) -> bool:
-        """Always True, because a checkpoint needs state_dict() for the position in the data."""
-        return True
+    def source(self) -> NoReturn:
+        """Raises ValueError, because an elastic job drives its exchanges itself."""
+        self.get_step()
 
-    def _open_source(self) -> NoReturn:
-        """Always raises ValueError, so that reducer.step refers the user to job.step."""
+    def get_step(self) -> NoReturn:
+        """Raises ValueError, which refers the user to job.step."""
         raise ValueError("an elastic job counts its own steps: use job.step and job.state_dict()")
+
+    def set_step(self, step: int) -> NoReturn:
+        """Raises that error too."""
+        self.get_step()

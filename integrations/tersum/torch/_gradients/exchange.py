@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import NamedTuple
 
 import torch
@@ -17,20 +17,19 @@ from torch import Tensor
 
 from ... import _devices
 from ..._arrays import Array
-from ..._exchange import checkpoint as _checkpoint
 from ..._exchange import muon as _muon
 from ..._exchange.fetch import Fetched
 from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._exchange.plan import Segment
 from ..._exchange.sizes import Slices
 from ..._library import WaitingGradient
-from ..._output import Log, warn
 from ..._tensors import ELEMENT_TYPES, array_of
 from .._budget import USUAL, Budget
 from .._errors import translated
 from .._groups import Backend, Members, Pending, all_reduce, compiled
+from . import guard
 from .rules import Choice, for_gradients
-from .turns import changes_state, rewrites_state
+from .saved_bytes import about, bytes_of, warn_of_dropped_residuals
 
 
 class Declared(NamedTuple):
@@ -43,56 +42,6 @@ class Declared(NamedTuple):
     owner: int = -1  # the only rank that receives the result, or -1 for all ranks
     undoes_momentum: bool = False  # as in Planned
     segments: tuple[Segment, ...] = ()
-
-
-def bytes_of(saved: Tensor) -> Array:
-    """Returns a saved exchange as an Array, a view of its CPU memory for the C library.
-
-    It is copied unless it is contiguous and on the CPU. Raises ValueError unless it is dense uint8.
-    """
-    if saved.layout != torch.strided or saved.dtype != torch.uint8:
-        raise ValueError("the saved state of an exchange must be a dense tensor of uint8")
-    return array_of(saved.cpu().contiguous())
-
-
-@translated()
-def about(saved: Tensor) -> _checkpoint.About:
-    """Returns the metadata in a result of Exchange.save(), such as its rank and step.
-
-    It checks all bytes, and raises BackendError if they are damaged.
-    """
-    return _checkpoint.about(bytes_of(saved))
-
-
-@translated()
-def residuals_in(saved: Tensor) -> dict[str, Tensor]:
-    """Returns the residuals in a result of Exchange.save(), as flat fp32 CPU tensors by name."""
-    found = _checkpoint.residuals_in(bytes_of(saved))
-    return {name: torch.frombuffer(one, dtype=torch.float32) for name, one in found.items()}
-
-
-@functools.cache  # a sharded model has many exchanges
-def _warn_of_dropped_residuals() -> None:
-    """Logs once per process that a stateless compressor ignores loaded residuals."""
-    Log().warning(
-        "tersum: this compressor keeps no residuals, so the run resumes without those of the "
-        "checkpoint. They hold what compression had left out of the last steps' gradients"
-    )
-
-
-def warn_of_strays(names: Collection[str]) -> None:
-    """Warns that the saved residuals of these parameters or modules find none in the model.
-
-    It does nothing without names. Exchange.load() gets the same warning from the library.
-    """
-    if names:
-        more = f" and of {len(names) - 1} more" if len(names) > 1 else ""
-        warn(
-            f"tersum: the saved residuals of {min(names) or 'the root module'}{more} are dropped, "
-            "because no trained parameter has such a name. To keep them, resume with the model "
-            "that was saved",
-            stacklevel=1,
-        )
 
 
 def _planned(one: Declared, device: torch.device) -> Planned:
@@ -256,6 +205,10 @@ class Exchange:
         """
         self.set_step(about(self.save()).step - 1)
 
+    def rewrite(self, call: Callable[[], None]) -> None:
+        """Makes several collective changes of this exchange, between which nothing may save."""
+        guard.rewrite(call, [self._backend]) if self.is_stateful else call()
+
     def _apply_next_step(self) -> None:
         """Gives the library the number from set_step(), if one is pending and a plan exists.
 
@@ -277,10 +230,13 @@ class Exchange:
         Raises ValueError for an unsupported dtype, and RuntimeError if the group's ranks changed.
         """
         self.members.require_same()
-        if (gradients, sums, momentum) != self._plan:
-            # The first plan may wait for late ranks, and has no state to lose.
-            marked = rewrites_state if self.has_state else changes_state
-            marked(self._replan)(gradients, sums, momentum)
+        if (gradients, sums, momentum) == self._plan:
+            return
+        replan = functools.partial(self._replan, gradients, sums, momentum)
+        if self.is_stateful:
+            guard.rewrite(replan, [self._backend] if gradients else [])
+        else:
+            guard.active.change(replan)
 
     def _replan(self, gradients: list[Declared], sums: bool, momentum: float) -> None:
         """Implements plan() for new arguments."""
@@ -344,7 +300,6 @@ class Exchange:
         """Returns the momentum that each gradient's compressor applies, by gradient name."""
         return self._kept.momenta()
 
-    @changes_state
     def submit(self, indices: Sequence[int], gradients: Sequence[Tensor]) -> Pending:
         """Starts to reduce `gradients` in place, and returns a handle to wait on.
 
@@ -354,6 +309,9 @@ class Exchange:
         Raises ValueError if a gradient is not contiguous or differs from its declaration, and
         RuntimeError if the group's ranks have changed.
         """
+        return guard.active.change(lambda: self._submit(indices, gradients))
+
+    def _submit(self, indices: Sequence[int], gradients: Sequence[Tensor]) -> Pending:
         self.members.require_same()
         bucket = {
             index: _memory_of(one, self._plan[0][index], self.device)
@@ -476,7 +434,7 @@ class Exchange:
         Only rank 0 of the group warns, and only once per process.
         """
         if not self.is_stateful and self._backend.rank() == 0 and has_residuals():
-            _warn_of_dropped_residuals()
+            warn_of_dropped_residuals()
 
     def slices(self) -> Slices:
         """Returns the sizes with which the library works on the present plan."""

@@ -12,21 +12,18 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ... import _muon
 from ..._exchange import muon as presets
 from ..._library import Error
-from ..._names import without_wrappers
 from ..._output import Log
 from .. import _groups
 from .._agreement import written_out
 from .._compressed import compressed_bytes
-from .._private_parameters import original_parameters
-from .._wrappers import is_deepspeed, is_fsdp1
+from .._frameworks import framework_of
 from .rules import Choice, rules_of
-from .tap import hidden_parameters
+from .source import Source
 
 _WARNING = (
     "tersum: Warning: Muon learns more slowly with fewer than 8 bits. preset:muon avoids that"
@@ -70,7 +67,7 @@ class MuonWatch:
     """Notices the Muons that update one compressed model. It does not keep the model alive."""
 
     def __init__(
-        self, model: Any, source: Any, choice: Choice, optimizers: Sequence[Any], speaks: bool
+        self, model: Any, source: Source, choice: Choice, optimizers: Sequence[Any], speaks: bool
     ) -> None:
         """Stores its arguments. Call look() next.
 
@@ -81,12 +78,13 @@ class MuonWatch:
         """
         self._model, self._source = weakref.ref(model), weakref.ref(source)
         self._spec, self._rules, self._speaks = choice.spec, rules_of(choice), speaks
-        given = [model.basic_optimizer] if is_deepspeed(model) else optimizers
+        framework = framework_of(model)
+        given = framework.optimizers(optimizers)
         self._given = [weakref.ref(one) for one in given if len(given) == 1 and _muon.is_muon(one)]
         self._sizes = WeakIdKeyDictionary()  # of the Muons, at the last look()
         self._lines: set[str] = set()
         # DDP's ranks wait for each other in the first step anyway, so they all look once more.
-        self._looks_due = 2 if isinstance(model, DistributedDataParallel) else 1
+        self._looks_due = 2 if framework.is_replicated else 1
         self.has_presets = False  # Some rank has a spec that Muon would change.
 
     def _muons(self) -> list[Any]:
@@ -100,20 +98,11 @@ class MuonWatch:
 
     def _gradients(self) -> list[_Gradient]:
         """Returns the model's gradients, in the same order on all ranks."""
-        model: Any = self._model()
-        source: Any = self._source()
-        if is_fsdp1(model):
-            names = {p: without_wrappers(name) for p, name in original_parameters(model).items()}
-        elif is_deepspeed(model):
-            names = {p: name for name, p in model.module.named_parameters()}
-        elif isinstance(model, DistributedDataParallel):
-            names = hidden_parameters(model) or {p: n for n, p in model.module.named_parameters()}
-        else:
-            return [
-                _Gradient(parameter, spec or self._spec)
-                for stage in source.sums
-                for parameter, spec in zip(stage.unit.parameters(), stage.cuts.specs)
-            ]
+        source = self._source()
+        assert source is not None
+        if (specs := source.specs()) is not None:
+            return [_Gradient(param, spec or self._spec) for param, spec in specs]
+        names = framework_of(self._model()).parameter_names()
         return [
             _Gradient(p, next((r.spec for r in self._rules if r.matches([name])), self._spec), name)
             for p, name in names.items()
@@ -154,10 +143,8 @@ class MuonWatch:
 
     def _widen(self, gradients: list[_Gradient]) -> None:
         """Tells the exchanges that Muon takes these gradients, by name if they have one."""
-        source: Any = self._source()
-        matrices = {one.name or one.parameter for one in gradients}
-        for part in source.sums if hasattr(source, "sums") else source.exchanges():
-            part.note_muon(matrices)
+        if (source := self._source()) is not None:
+            source.note_muon({one.name or one.parameter for one in gradients})
 
     def _say(self, lines: set[str], muons: list[Any]) -> None:
         """Prints the lines that have not been printed for this model, or for all these Muons."""

@@ -2,25 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Literal
+from collections.abc import Callable, Mapping, Sequence, Set
+from typing import Any, Literal, Protocol
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from ..._output import warn
 from .._takeover import Takeover
-from .clipping import Clipping
-from .exchange import Exchange, about, warn_of_strays
+from .exchange import Exchange
 from .pieces import PieceSums
+from .saved_bytes import about, warn_of_strays
+from .source import NormMeter, Source
 
 _CLIPPING = "clipping"
 
 
-class Partitions(Takeover):
-    """Holds the gradient exchanges and clipping state of an FSDP1 model or a DeepSpeed engine.
+class ClippingHistory(Protocol):
+    """What error feedback records of the clipping that FSDP1 and DeepSpeed do themselves."""
 
-    It is the Source behind their Reducer, and keeps neither the model nor any parameter alive.
+    @property
+    def norms(self) -> NormMeter | None:
+        """Collects the gradient norms of the present step."""
+
+    def save(self) -> Tensor:
+        """Returns the history as a uint8 tensor of fixed size."""
+
+    def load(self, saved: Tensor | None) -> None:
+        """Restores what save() returned, or starts afresh if `saved` is None."""
+
+
+class NoClipping:
+    """Stands for the clipping history of a model without error feedback, which records none."""
+
+    norms: NormMeter | None = None
+
+    def save(self) -> Tensor:
+        """Returns an empty history as a uint8 tensor, since every stored state has one."""
+        numbers = [0, 0, 1, 1, 0, 0, 0, 0, 0]
+        return torch.tensor(numbers, dtype=torch.float64, device="cpu").view(torch.uint8)
+
+    def load(self, saved: Tensor | None) -> None:
+        """Ignores a saved history."""
+
+
+class Partitions(Takeover, Source):
+    """The Source of an FSDP1 model or a DeepSpeed engine, which holds its gradient exchanges.
+
+    It keeps neither the model nor any parameter alive.
     """
 
     outside_scale = 1.0  # that of a GradScaler which the framework does not know
@@ -28,40 +58,41 @@ class Partitions(Takeover):
     # after a step in which no rank has accessed its local gradients early, and sets "passed".
     local_trial: Literal["", "pending", "passed"] = ""
 
-    def __init__(
-        self, sums: Sequence[PieceSums], clipping: Clipping, group: dist.ProcessGroup | None
-    ) -> None:
+    def __init__(self, sums: Sequence[PieceSums], group: dist.ProcessGroup | None) -> None:
         """Stores its arguments, without communication.
 
         sums: The objects that sum the model's gradients across ranks, each through one exchange.
-        clipping: Adjusts gradient clipping for error feedback.
         group: The process group of all ranks of the model, or None for the default group.
         """
         super().__init__(group)
-        self.sums, self.clipping, self._first_step = sums, clipping, 0
-        self.applied_steps: int | None = None  # `steps` at DeepSpeed's last optimizer step
-        self.is_unfinished: Callable[[], bool] = bool  # whether sums of micro-batches are kept
-        self.keeps_sums: Callable[[], bool] = bool  # the same for all ranks, maybe by a vote
-        self.before_reduction: Callable[[], None] = lambda: None  # of all ranks, under FSDP1
-        self.watch_passes: Callable[[], None] = lambda: None  # starts the rule for DeepSpeed's loop
-        self.note_rewrite: Callable[[bool], None] = lambda _: None  # around FSDP1's clipping
+        self.sums, self._first_step = sums, 0
+        self.clipping: ClippingHistory = NoClipping()  # Error feedback replaces it.
+        self._is_unfinished: Callable[[], Any] = bool
+        self._keeps_sums: Callable[[], Any] = bool
+
+    def accumulate_with(
+        self, is_unfinished: Callable[[], Any], keeps_sums: Callable[[], Any]
+    ) -> None:
+        """Lets accumulation="local" answer the two methods of these names."""
+        self._is_unfinished, self._keeps_sums = is_unfinished, keeps_sums
+
+    def is_unfinished(self) -> bool:
+        return bool(self._is_unfinished())
+
+    def keeps_sums(self) -> bool:
+        return bool(self._keeps_sums())
+
+    def step_counts(self) -> list[int]:
+        return [sums.steps for sums in self.sums]
+
+    def note_muon(self, matrices: Set[Any]) -> None:
+        for sums in self.sums:
+            sums.note_muon(matrices)
 
     @property
     def steps(self) -> int:
         """The highest number of steps that any of the exchanges has made."""
         return max((one.steps for one in self.sums), default=0)
-
-    def follow_clipping(self, max_norm: float, norm: float | None = None) -> None:
-        """Records how much this step was clipped, and scales the residuals down if that is needed.
-
-        Call it after the framework has clipped the gradients to clipping.limit(max_norm).
-
-        max_norm: The norm to which the user clips.
-        norm: The total gradient norm that the framework has computed, if it reports one.
-        """
-        factor = self.clipping.factor_of_residuals(max_norm, norm)
-        if factor != 1:
-            self.scale_residuals(factor)
 
     def scale_residuals(self, factor: float) -> None:
         """Multiplies the residuals by `factor`. Call it between steps."""

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections.abc import Callable
 from typing import Any
 
-from torch.nn.parallel import DistributedDataParallel
-
 from ... import _optimizers, _torch_private
+from .._frameworks import all_parameters, framework_of
 from .rules import Choice
-from .tap import all_parameters
 
 REASON = (
     "Opacus adds its noise only after the gradients are reduced, so lossy compression would break "
@@ -43,7 +42,7 @@ def is_at_risk(model: Any, choice: Choice) -> bool:
     private = [one for one in all_parameters(model) if hasattr(one, "summed_grad")]
     if not private:
         return False
-    if not isinstance(model, DistributedDataParallel) or choice.can_keep_state:
+    if not framework_of(model).is_replicated or choice.can_keep_state:
         return True
     if not _dp_optimizers(private):
         _optimizers.search()
@@ -57,20 +56,17 @@ def check(model: Any, choice: Choice) -> None:
         raise ValueError(f'{REASON}. Use the compressor "none" without rules, which is lossless')
 
 
-def check_each_pass(model: Any, source: Any, choice: Choice) -> None:
-    """Makes `source` call check() before it sends a backward pass's first gradient.
+def checker_of(model: Any, choice: Choice) -> Callable[[], None]:
+    """Returns a function that calls check() once in each backward pass.
 
     A program may call make_private() after compress().
     """
-    name = "before_backward" if isinstance(model, DistributedDataParallel) else "before_reduction"
-    original, reference, checked_pass = getattr(source, name), weakref.ref(model), None
+    reference, checked_pass = weakref.ref(model), None
 
-    def checked() -> Any:
-        """Checks the model once per backward pass, and then runs the source's callback."""
+    def check_pass() -> None:
         nonlocal checked_pass
         if checked_pass != _torch_private.backward_pass() and (alive := reference()) is not None:
             check(alive, choice)
             checked_pass = _torch_private.backward_pass()
-        return original()
 
-    setattr(source, name, checked)
+    return check_pass

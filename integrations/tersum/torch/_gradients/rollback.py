@@ -18,12 +18,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from ... import _torch_private
 from ..._output import Log
 from ..._tensors import digests_of
 from .. import _groups, _replicas
+from .._frameworks import framework_of
 from .._wrappers import parameters_of, unwrap_optimizer
 from .forward import Hook, hookable_modules, weakly
 from .muon import MuonWatch
@@ -156,8 +156,8 @@ class Rollback:
 
     def watch(self, model: Any, optimizers: Iterable[Any]) -> list[Any]:
         """Hooks the loads of the model and of these optimizers, and returns the hooks' handles."""
-        is_plain = isinstance(model, DistributedDataParallel)
-        loading = model.module if is_plain and model.module in hookable_modules(model) else model
+        inner = framework_of(model).module
+        loading = inner if inner in hookable_modules(model) else model
         hooks = [loading.register_load_state_dict_pre_hook(Hook(weakly(self.before_load)))]
         for optimizer in optimizers:
             try:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 
 from ... import _settings, _unused
 from ..._library import Error, InvalidArgument
@@ -17,9 +16,8 @@ from ..._names import pattern_of, without_wrappers
 from ..._output import Log
 from .._compressed import compressed_bytes
 from .._errors import translated
-from .._private_fsdp import sharded_units
-from .._private_parameters import names_inside
-from .._wrappers import is_deepspeed, is_fsdp1, is_sharded
+from .._frameworks import framework_of
+from .._frameworks.fsdp1.private import names_inside
 
 defaults: list[str] = []  # TERSUM_AUTO's spec, for the calls of a program that name none
 
@@ -170,14 +168,14 @@ def parameter_names(model: Any) -> dict[str, list[str]]:
     A tied parameter has one entry, under its first name. A flat parameter of FSDP1 has one for each
     original parameter in it.
     """
-    is_wrapper = isinstance(model, DistributedDataParallel) or is_deepspeed(model)
+    framework = framework_of(model)
     first: dict[Any, str] = {}
     found: dict[str, list[str]] = {}
-    inner: Module = model.module if is_wrapper else model
+    inner: Module = framework.module
     for name, parameter in inner.named_parameters(remove_duplicate=False):
         prefix = name.rpartition(".")[0]
         for one in [f"{prefix}.{part}".lstrip(".") for part in names_inside(parameter)] or [name]:
-            own = without_wrappers(one) if is_fsdp1(model) else one
+            own = framework.exchanged_name(one)
             own = own if names_inside(parameter) else first.setdefault(parameter, own)
             found.setdefault(own, []).extend(aliases(model, one))
     return found
@@ -200,9 +198,9 @@ def for_aliases(choice: Choice, names: Mapping[str, Sequence[str]]) -> Choice:
 def _matches_a_module(rule: Rule, model: Any) -> bool:
     """Returns whether the rule names a module of the model that fully_shard() was called on."""
     return any(
-        rule.matches_module(module_aliases(model, name), unit.shards)
+        rule.matches_module(module_aliases(model, name), shards)
         for name, module in model.named_modules()
-        for unit in (sharded_units(module) if is_sharded(module) else ())
+        for shards in framework_of(module).shard_counts()
     )
 
 

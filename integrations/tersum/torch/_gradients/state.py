@@ -1,4 +1,4 @@
-"""Defines Source, and writes and reads the layouts of its state in a reducer's state_dict().
+"""Writes and reads the layouts of a Source's state in a reducer's state_dict().
 
     {"exchange": {"rank 1 of 2": parts}}    the state of one rank
     {"exchanges": [parts, parts]}           the state of all ranks
@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -29,61 +29,20 @@ from ..._library import InvalidArgument
 from ..._output import Log
 from .. import _groups
 from .._errors import BackendError, translated
-from . import owed
-from .exchange import Exchange, bytes_of
+from .saved_bytes import bytes_of
+from .source import Source
 
 Parts = dict[str, Tensor]
 
 Likes = dict[str, tuple[torch.Size, torch.dtype]]
 
 CLIPPING, STEP = "clipping_history", "step"
+OWED = "owed:"  # A model that has just given up error feedback has only parts that begin so.
+LoadOwed = Callable[[Parts, Sequence[_groups.Backend]], None]
 _BLANK = 255
 
 _JOINED_PART = re.compile(r"(?:^|\.)(?:exchange\.rank (\d+) of \d+|exchanges\.(\d+))\.(.*)")
 _JOINED_VELOCITY = re.compile(r"(?:^|\.)velocities\.(.*)")
-
-
-class Source(Protocol):
-    """The interface of an object that averages the gradients of one kind of model, such as DDP."""
-
-    group: Any  # the ranks whose states make up a checkpoint; None is the default group
-
-    @property
-    def steps(self) -> int:
-        """The number of backward passes whose gradients have been submitted."""
-
-    def exchanges(self) -> list[Exchange]:
-        """Returns the model's current Exchanges, each of which reduces some of its gradients."""
-
-    def statistics(self) -> dict[str, int]:
-        """Returns this rank's counts of steps and bytes, as Reducer.statistics() describes them."""
-
-    def scale_residuals(self, factor: float) -> None:
-        """Multiplies the residuals by `factor`. Call it on all ranks, between steps."""
-
-    def set_loss_scale(self, before: float, now: float) -> None:
-        """Reports the scale of the next gradients. Call it on all ranks, between steps.
-
-        `before` is that of the state, which exchanges do not know after a load.
-        """
-
-    def save(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Returns this rank's state as uint8 tensors by name, and the velocities by name.
-
-        Velocities are the momentum buffers of compressors, and are equal on all ranks.
-        """
-
-    def load(self, states: list[dict[str, Tensor]], velocities: dict[str, Tensor], /) -> None:
-        """Restores the two results of save(). Call it on all ranks.
-
-        `states` lists the first result of this rank alone, or those of all ranks in rank order.
-        """
-
-    def reset(self) -> None:
-        """Drops the residuals. Collective."""
-
-    def close(self) -> None:
-        """Waits for gradients in flight, and restores the model's own collectives."""
 
 
 def _gather(backend: _groups.Backend, own: Parts) -> list[Parts]:
@@ -190,22 +149,40 @@ def at_one_step(states: Sequence[Parts], backends: Sequence[_groups.Backend]) ->
     return [{**parts, **new} for parts, new in zip(states, moved, strict=True)]
 
 
-def read(source: Any) -> tuple[Parts, Parts]:
-    """Returns the result of the Source's save(), or the parts that stand for it."""
-    saved: tuple[Parts, Parts] = (parts, {}) if (parts := owed.read(source)) else source.save()
-    return saved
+def is_owed(parts: Mapping[str, Any]) -> bool:
+    """Returns whether these parts hold pending residuals in place of the Source's state."""
+    return OWED in parts
+
+
+def drop_owed(saved: Parts, _: Sequence[_groups.Backend]) -> None:
+    """Warns if there are pending residuals, which no parameter of this job takes."""
+    if saved:
+        Log().warning("tersum: saved residuals are dropped: the compressor or the shapes differ")
 
 
 def write(
-    source: Any, states: Sequence[Parts], velocities: Parts, backends: Sequence[_groups.Backend]
+    source: Source,
+    states: Sequence[Parts],
+    velocities: Parts,
+    backends: Sequence[_groups.Backend],
+    load_owed: LoadOwed = drop_owed,
 ) -> None:
-    """Gives results of read() to the Source's load(). Collective, as at_one_step() is."""
-    if not owed.load(source, states, backends):
+    """Gives saved parts to the Source's load(). Collective, as at_one_step() is.
+
+    states: This rank's parts alone, or those of all ranks in their order.
+    load_owed: Gets this rank's pending residuals by name instead, if any rank has saved such.
+    """
+    if not any(_groups.gather(list(backends), any(map(is_owed, states)))):
         source.load(at_one_step(states, backends), velocities)
+        return
+    source.reset()
+    own = states[dist.get_rank(source.group) % len(states)]
+    names = (key for key in own if key.startswith(OWED) and key != OWED)
+    load_owed({key.removeprefix(OWED): own[key] for key in names}, backends)
 
 
 def save(source: Any, saved: tuple[Parts, Parts], all_ranks: bool) -> dict[str, Any]:
-    """Returns a state dict for load(), given `saved`, the result of read().
+    """Returns a state dict for load(), given `saved`, the result of Source.save().
 
     It holds this rank's state under "exchange". With `all_ranks` the call is collective, and it
     holds a list of every rank's under "exchanges". Any momentum buffers are under "velocities".
@@ -253,14 +230,16 @@ def _unflatten(state: Any) -> Any:
     return {"exchanges": parts, "velocities": velocities, CLIPPING: clipping}
 
 
-def load(target: Any, state: Any, backends: Sequence[_groups.Backend]) -> Tensor | None:
+def load(
+    target: Any, state: Any, backends: Sequence[_groups.Backend], load_owed: LoadOwed = drop_owed
+) -> Tensor | None:
     """Loads compression state into the Source `target`. Call it on all ranks.
 
     Returns the clipping history in the state, which the caller must restore, or None without one.
 
     state: A result of save(), a list of those of all ranks, or a distributed checkpoint's flat
         dict. Anything else raises ValueError.
-    backends: As for at_one_step().
+    backends, load_owed: As for write().
     """
     state = _unflatten(state)
     states = list(state) if isinstance(state, (list, tuple)) else [state]
@@ -272,7 +251,7 @@ def load(target: Any, state: Any, backends: Sequence[_groups.Backend]) -> Tensor
         pairs = [pair for one in states for pair in _ranks_and_parts(one)]
         parts = [own for _, own in sorted(pairs, key=lambda pair: pair[0])]
     try:
-        write(target, parts, states[0].get("velocities", {}), backends)
+        write(target, parts, states[0].get("velocities", {}), backends, load_owed)
     except BackendError as error:
         if len(parts) == 1 and error.reason == "OtherRank":
             remedy = "If one rank saves for all, call state_dict() with all_ranks=True"

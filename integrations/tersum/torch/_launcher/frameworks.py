@@ -17,10 +17,9 @@ import torch.distributed as dist
 from ... import _patches
 from .._attach import Attachment, Policy, checkpoints, policy
 from .._attach.boundary import guarded
-from .._attach.kinds import kind_of
 from .._attach.lightning import Events
 from .._attach.records import record_of
-from .._wrappers import unwrap_model
+from .._frameworks import framework_of, unwrap_model
 from . import models
 from .models import listen
 
@@ -77,8 +76,8 @@ def _watch_accelerate() -> None:
         result: What Accelerator.prepare() has just returned.
         """
         for model in map(unwrap_model, result if isinstance(result, (tuple, list)) else [result]):
-            kind = kind_of(model)
-            if not kind.wraps(model) or kind.is_replicated:
+            framework = framework_of(model)
+            if not framework.name or framework.is_replicated:
                 continue
             if record_of(model).is_saved_by_framework:
                 continue

@@ -9,14 +9,14 @@ from typing import Any
 import torch
 
 from ... import _patches, _torch_private
+from ..._imports import after_import
 from .._attach import boundary, driver, first_pass, optimizer_state, policy, residuals
 from .._attach.attachment import Attachment, attachment_of
-from .._attach.kinds import KINDS, Listeners, kind_of
+from .._attach.kinds import Listeners, all_kinds, kind_of
 from .._attach.lines import ending, unwrapped
 from .._attach.records import record_of
 from .._attach.states import Event, State
-from .._checkpoints import carrier, entry
-from .site._tersum_imports import after_import
+from .._resume import entry
 
 
 def take_over(model: Any) -> None:
@@ -127,14 +127,13 @@ def watch() -> None:
     listen(_patches.BACKWARD, _before_backward)
     listen(_patches.AFTER_BACKWARD, lambda *_, **__: ending.announce_learners())
     on = Listeners(_before_forward, _start, functools.partial(driver.tell, launched))
-    for kind in KINDS:
+    for kind in all_kinds():
         for patches in kind.patches(on, launched), kind.gather_patches(_before_gather):
             for patch, listener in patches.items():
                 listen(patch, listener, kind.package, patch in kind.optional_patches)
     if not launched.options.sync and launched.options.choice.can_keep_state:
-        listen(_patches.SAVED_OPTIMIZER, residuals.on_save)
-        for patch, listener in carrier.DISTRIBUTED_LISTENERS.items():
-            listen(patch, listener, is_optional=True)
+        for patch, listener in residuals.listeners_for_saves().items():
+            listen(patch, listener, is_optional=patch is not _patches.SAVED_OPTIMIZER)
         # In scaler.scale(model(x)), Python looks scale() up before the model is taken over.
         listen(_patches.LOSS_SCALE, first_pass.note_scaler)
         listen(_patches.SHARDED_LOSS_SCALE, first_pass.note_scaler)

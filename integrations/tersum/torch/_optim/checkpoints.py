@@ -13,9 +13,12 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from ... import _patches, _placeholders
-from ..._placeholders import KEY, Contents, State, States, distributed, is_placeholder
-from .._checkpoints import carrier, entry, replicas
+from ... import _entries, _patches
+from ..._entries import KEY, State, States, is_placeholder
+from ..._feedback import placeholders as _placeholders
+from ..._feedback.placeholders import Contents, distributed
+from .._feedback import fetching
+from .._resume import entry, replicas
 from .._wrappers import parameters_of
 from .momenta import Momenta, state_of
 
@@ -37,7 +40,7 @@ def follow(optimizer: Optimizer, momenta: Momenta) -> list[Callable[[], object]]
             own = _patches.uncompiled(lambda *a, _call=listener, **named: _call(*a, **named))
             undos.append(weakref.finalize(optimizer, patch.add(own)))
             undos[-1].atexit = False
-    return [*undos, carrier.release_at_end(momenta, momenta.all_gather)]
+    return [*undos, fetching.release_at_end(momenta, momenta.all_gather)]
 
 
 def _with_keys(optimizers: Sequence[Optimizer]) -> dict[str, Optimizer]:
@@ -61,7 +64,7 @@ def add(state: dict[str, Any], optimizers: Sequence[Optimizer]) -> None:
 
 def load(optimizer: Optimizer, state_dict: Mapping[str, Any]) -> None:
     """Gives the next step the momenta in a state that `optimizer` has loaded."""
-    saved = _placeholders.states_in(state_dict, int)
+    saved = _entries.states_in(state_dict, int)
     entry.drop_from_groups(optimizer)
     entry.take(parameters_of(optimizer))  # It is no resume for any other part of Tersum.
     if is_placeholder(saved):  # It may be another DeMo's.

@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import math
 import warnings
-import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -19,16 +18,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ... import _devices, _patches
+from ..._entries import KEY
 from ..._library import PeerLost, Timeout
-from ..._placeholders import KEY
-from .. import _agreement, _replicas
-from .._checkpoints.replicas import from_bytes, to_bytes
+from .. import _agreement, _registry, _replicas
 from .._compress import is_compressed
 from .._elastic.job import refuse_demo
 from .._errors import as_in_pytorch
+from .._frameworks.ddp.local_gradients import LocalGradients
 from .._groups import Members, all_gather_bytes, backend_of
+from .._resume.replicas import from_bytes, to_bytes
 from .._sync.hooks import hooks_of
-from .._sync.local_gradients import LocalGradients
 from .._wrappers import parameters_of, unwrap_optimizer
 from . import checkpoints
 from .agreement import Agreement, DisagreementError
@@ -38,7 +37,7 @@ from .muon import orthogonalized
 _CHOICES = {"update": ("sign", "orthogonal"), "average": ("senders", "all")}
 _LIMITS = {"lr": math.inf, "weight_decay": math.inf, "beta": 1, "alpha": 1}
 
-living: weakref.WeakSet[DeMo] = weakref.WeakSet()
+living = _registry.demos
 
 
 class _Trained(NamedTuple):

@@ -16,8 +16,8 @@ from ..._exchange.kept import KeptExchange, Options, Planned
 from ..._library import DTYPES, Error
 from ..._tensors import array_of
 from .. import _interruptions, _replicas
-from .._checkpoints.entry import FORMAT, State
 from .._gradients.boundary import warn_of_checkpoint, warn_of_resume
+from .._resume.entry import FORMAT, State
 
 _WHAT = "DeMo's momenta"
 _CONTINUED = "its training has continued"  # The library says so of a rank that has ended the step.

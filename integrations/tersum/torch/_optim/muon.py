@@ -17,8 +17,7 @@ from torch import nn
 from torch.optim.adamw import adamw as adamw_step
 
 from ..._names import pattern_of
-from .._replicas import is_spread
-from .._wrappers import is_fsdp1
+from .._replicas import has_flat_shards, is_spread
 
 _EMBEDDING = re.compile(r"embed|(^|_)(emb|pos|positions?|wte|wpe)($|_)")
 _HEADS = frozenset({"lm_head", "classifier", "score", "unembed"})
@@ -70,7 +69,7 @@ def split_for_muon(
         raise TypeError(
             f"Muon selects parameters by layer: pass the model, not a {type(model).__name__}"
         )
-    if any(map(is_fsdp1, model.modules())):
+    if has_flat_shards(model):
         raise ValueError(
             "FullyShardedDataParallel flattens the matrices that Muon needs: use fully_shard()"
         )

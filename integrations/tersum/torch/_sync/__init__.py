@@ -14,18 +14,18 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from .. import _agreement, _replicas
-from .._elastic.job import job_of
 from .._errors import as_in_pytorch
+from .._frameworks.ddp.local_gradients import LocalGradients
+from .._frameworks.fsdp2 import sync as _shards
 from .._groups import Members, all_gather_bytes, backend_of
+from .._registry import job_of
 from .._wrappers import parameters_of, unwrap_optimizer
 from . import attached as _attached
 from . import own as _own
 from . import rules as _rules
-from . import shards as _shards
 from . import state as _state
 from .elastic import ElasticSync
 from .hooks import ProcessHooks, StepHooks, hooks_of, listeners
-from .local_gradients import LocalGradients
 from .part import Part
 from .rounds import Rounds
 from .watch import LoadWatcher
@@ -201,7 +201,8 @@ class Sync:
         uncovered = {n: p for n, p in named.items() if p.requires_grad and p not in covered}
         for part in self._parts_of(optimizer) if uncovered else ():
             part.unpark(set(uncovered.values()))
-            uncovered = {n: p for n, p in uncovered.items() if part.named.get(n) is not p}
+            unparked = set(part.named.values())
+            uncovered = {n: p for n, p in uncovered.items() if p not in unparked}
         self._add({n: p for n, p in uncovered.items() if p in own}, optimizer)
         if optimizer in self._steps and self._steps[optimizer] == max(self._steps.values()):
             # Another optimizer may yet step these. If none does, the program updates them by hand.
@@ -230,8 +231,10 @@ class Sync:
 
     def _check_optimizer(self, optimizer: Optimizer) -> None:
         """Raises ValueError if a ZeroRedundancyOptimizer spans replicas, except with "bsp"."""
-        is_sharded = any(c.__name__ == "ZeroRedundancyOptimizer" for c in type(optimizer).__mro__)
-        if is_sharded and not self.method.strip().startswith("bsp"):
+        is_partitioned = any(
+            c.__name__ == "ZeroRedundancyOptimizer" for c in type(optimizer).__mro__
+        )
+        if is_partitioned and not self.method.strip().startswith("bsp"):
             ranks = set(dist.get_process_group_ranks(cast(Any, optimizer).process_group))
             if len(ranks.intersection(dist.get_process_group_ranks(self.group))) > 1:
                 raise ValueError(
@@ -414,14 +417,17 @@ class Sync:
         Raises ValueError if the state lacks this rank, or if the model's weights are not those that
         this rank had when the state was saved.
         """
+        # Such a job names its parameters without DDP's prefix, and its residuals keep those names.
+        prefix, module = _attached.inner_module(self.model)
+        named = self._named()
+        named = {name.removeprefix(prefix): param for name, param in named.items()} | named
         if candidates := _attached.states_in(state):
             backend = backend_of() if self._is_sharded else self._backend
             if (found := _attached.own_state(candidates, backend)) is None:
                 return
-            prefix, module = _attached.inner_module(self.model)
             _own.load(module, list(self._steps), found["own"])
-            state = _state.with_prefix(found["rounds"], prefix)
-        _state.load(self._rounds, state, self._key, self._named(), self._first)
+            state = found["rounds"]
+        _state.load(self._rounds, state, self._key, named, self._first)
         _shards.reshard(self.model)
         self._loads.clear()
         self._mark(self._rounds.parts)
@@ -486,7 +492,7 @@ def sync(
         _rules.check(method, dict(job._member.module.named_parameters()))
         if set(optimizers) != set(job._state.optimizers):
             raise ValueError("sync() needs the same optimizers that were passed to elastic()")
-        return job._choose(lambda steps: ElasticSync(steps, method, job))
+        return cast(ElasticSync, job._choose(lambda steps: ElasticSync(steps, method, job)))
     if listeners:  # all ranks must agree on which Syncs and optimizers are still alive
         gc.collect()
     group = _shards.group_of(model, group)

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 
-from ... import _placeholders
+from ... import _entries
 from .. import _groups
+from .._frameworks import framework_of
 from .._gradients.boundary import warn_of_resume
 
 
@@ -25,8 +25,8 @@ def states_in(saved: Any) -> list[dict[str, Any]]:
         return []
     if "rounds" in saved and "own" in saved:
         return [dict(saved)]
-    if _placeholders.GROUPS in saved:  # the state of an optimizer
-        return states_in(_placeholders.states_in(saved, int))
+    if _entries.GROUPS in saved:  # the state of an optimizer
+        return states_in(_entries.states_in(saved, int))
     is_by_model = all(str(key).isdigit() for key in saved)
     return states_in(list(saved.values())) if is_by_model else []
 
@@ -56,6 +56,6 @@ def own_state(states: list[dict[str, Any]], backend: _groups.Backend) -> dict[st
 def inner_module(model: Module) -> tuple[str, Module]:
     """Returns the module inside DDP, to which the saved names refer, and its prefix in `model`."""
     for name, module in model.named_modules():
-        if isinstance(module, DistributedDataParallel):
+        if framework_of(module).is_replicated:
             return f"{name}.module.".lstrip("."), module.module
     return "", model

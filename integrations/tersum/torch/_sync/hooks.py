@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from ... import _patches, _torch_private
-from .._elastic import order
+from .. import _registry
 from .._wrappers import parameters_of, unwrap_optimizer
 
 
@@ -33,7 +33,7 @@ class Listener(Protocol):
         """Is called after the step has been made or skipped."""
 
 
-listeners = order.syncs
+listeners = _registry.syncs
 _hooks: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[StepHooks]]] = (
     weakref.WeakKeyDictionary()
 )

@@ -14,7 +14,8 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ..._names import renamed
-from .._wrappers import parameters_of, reshard
+from .._frameworks import reshard
+from .._wrappers import parameters_of
 
 
 def _local(tensor: Any) -> Any:

@@ -16,8 +16,8 @@ import torch
 from ..._names import present_names
 from .. import _interruptions, _replicas
 from .._errors import translated
+from .._frameworks.fsdp2 import sync as shards
 from .._gradients import boundary
-from . import shards
 from .rounds import Rounds
 
 _WHAT = "the state of sync()"
@@ -89,17 +89,6 @@ def _with_names(part: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
         result[key] = [names[one] for one in part[key]]
     for key in part.keys() & {"held", "parked"}:
         result[key] = {names[one]: value for one, value in part[key].items()}
-    return result
-
-
-def with_prefix(state: dict[str, Any], prefix: str) -> dict[str, Any]:
-    """Returns a result of save() in which all parameter names begin with `prefix`."""
-    result = dict(state)
-    for key, entry in state.items():
-        if entry:  # A rank that could not save has an empty entry.
-            parts, *rest = entry
-            names = {name: prefix + name for part in parts for name in part["names"]}
-            result[key] = ([_with_names(part, names) for part in parts], *rest)
     return result
 
 

@@ -11,9 +11,9 @@ from torch.nn import Module
 
 from ..._tensors import digest_of
 from .. import _replicas
+from .._frameworks.fsdp2.private import ShardedUnit
+from .._frameworks.fsdp2.sync import named_parameters, units_of
 from .._gradients.forward import Hook, hookable_modules
-from .._private_fsdp import ShardedUnit
-from .shards import named_parameters, units_of
 
 _SAMPLE = 64  # This many elements are enough to tell different weights apart.
 

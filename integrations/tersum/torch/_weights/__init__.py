@@ -1,6 +1,6 @@
 """Replaces the weight all-gathers of sharded models, to send deltas or quantised weights.
 
-This module parses weights=. fsdp1.py, fsdp2.py and zero.py hook into the frameworks.
+This module parses weights=. Each framework's folder has a weights.py that hooks into it.
 """
 
 from __future__ import annotations

@@ -9,10 +9,8 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from torch.nn.parallel import DistributedDataParallel
-
 from .._budget import budgets
-from .._wrappers import is_deepspeed
+from .._frameworks import framework_of
 
 
 class Gatherer:
@@ -57,7 +55,7 @@ def module_of(model: Any) -> Any:
 
     Several engines may wrap one module, and they share the all-gathers of its parameters.
     """
-    return model.module if is_deepspeed(model) else model
+    return framework_of(model).owner_of_weights
 
 
 def gatherer_of(model: Any) -> Gatherer | None:
@@ -71,7 +69,7 @@ def release(model: Any) -> None:
     Only models whose gradients Tersum does not handle have one. Call it on all ranks. DDP runs no
     all-gather, so a sharded model inside it keeps its Gatherer.
     """
-    if isinstance(model, DistributedDataParallel):
+    if framework_of(model).is_replicated:
         return
     for module in model.modules() if _gatherers and hasattr(model, "modules") else ():
         if module in _gatherers:

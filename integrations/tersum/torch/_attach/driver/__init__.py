@@ -16,15 +16,11 @@ from typing import Any
 import torch
 
 from .... import _devices, _torch_private
-from ... import _compress, _marks
+from ... import _compress, _marks, _registry
 from ..._budget import USUAL, budgets
+from ..._frameworks import all_parameters, unwrap_model
 from ..._gradients import privacy
-from ..._gradients.local import keeps_sums
-from ..._gradients.tap import all_parameters
-from ..._optim import demo
-from ..._sync.hooks import listeners
 from ..._weights.untrained import gatherer_of
-from ..._wrappers import unwrap_model
 from .. import boundary, first_pass, residuals, states
 from ..attachment import attachment_of
 from ..compressed import CompressAttachment
@@ -98,11 +94,11 @@ def _is_set_up_by_program(model: Any) -> bool:
         if not (reducer.is_closed and record_of(model).is_trained):  # or else it was the launcher's
             return True
     own = set(all_parameters(model))
-    if listeners or demo.living:
+    if _registry.syncs or _registry.demos:
         gc.collect()  # so that all ranks see the same live objects
-    synced = [one for one in listeners if one not in actions.syncs]
+    synced = [one for one in _registry.syncs if one not in actions.syncs]
     is_synced = any(not own.isdisjoint(all_parameters(one.model)) for one in synced)
-    return is_synced or bool(optimizers_of(own, demo.living))
+    return is_synced or bool(optimizers_of(own, _registry.demos))
 
 
 def is_left_to_program(model: Any, policy: Policy) -> bool:
@@ -132,7 +128,7 @@ def is_outgrown(model: Any) -> bool:
 
 def _is_accumulating(model: Any) -> bool:
     """Returns whether Tersum keeps sums for the last pass of this step. It may be collective."""
-    return _compress.is_compressed(model) and keeps_sums(_compress.reducer_of(model)._source)
+    return _compress.is_compressed(model) and _compress.listener_of(model).source.keeps_sums()
 
 
 def gives_way_to_graph(model: Any, policy: Policy, is_gathering: bool = False) -> bool:
@@ -191,12 +187,12 @@ def start(policy: Policy, model: Any) -> None:
     if record.state is not State.TAKEN or not isinstance(attachment, CompressAttachment):
         return
     if not record.is_saved_by_framework:
-        if ranks := _marks.without_launcher(attachment.groups):  # They would have no Carrier.
+        if ranks := _marks.without_launcher(attachment.groups):  # They would have no Restorer.
             raise _marks.NoLauncherError.of(ranks)
-        actions.carriers[model] = residuals.carrier_of(attachment)
-        actions.carriers[model].restore_loaded()
+        actions.restorers[model] = residuals.restorer_of(attachment)
+        actions.restorers[model].restore_loaded()
     attachment.complete_load()
-    attachment.handle._before_forward()
+    attachment.listener.before_forward()
 
 
 def follow_pass(model: Any, policy: Policy) -> None:

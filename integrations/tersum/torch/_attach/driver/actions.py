@@ -16,19 +16,19 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from .... import _devices, _patches
+from .... import _patches
 from ...._output import Log
 from ... import _agreement, _compress, _groups
 from ..._budget import budgets
-from ..._checkpoints.carrier import Carrier, handed_back
-from ..._elastic import job_of
+from ..._compiler import hide_package
+from ..._frameworks import reshard
 from ..._gradients.boundary import warn_of_resume
-from ..._gradients.cleared import Passes
+from ..._registry import job_of
+from ..._resume.restorer import Restorer
 from ..._votes import Objection, Withdrawal
 from ..._weights import spec_of, untrained
-from ..._wrappers import reshard
 from .. import boundary, optimizer_state, records, residuals
-from ..attachment import attachment_of
+from ..attachment import Attachment, attachment_of
 from ..compressed import CompressAttachment
 from ..estimates.choices import BACKEND, NONE
 from ..kinds import is_first_rank, kind_of
@@ -36,14 +36,12 @@ from ..lines import ending
 from ..policy import AUTO, Options, Policy, sync_refusal
 from ..records import record_of
 from ..states import Action, Notes, State
-from ..synced import SyncAttachment
 from . import decision
 
 Groups = list[dist.ProcessGroup]
 
-carriers: weakref.WeakKeyDictionary[Any, Carrier] = weakref.WeakKeyDictionary()
+restorers: weakref.WeakKeyDictionary[Any, Restorer] = weakref.WeakKeyDictionary()
 syncs: weakref.WeakSet[Any] = weakref.WeakSet()  # the results of the launcher's calls of sync()
-_owing: weakref.WeakKeyDictionary[Any, Passes] = weakref.WeakKeyDictionary()  # after _hand_back()
 # For a default group, it has the ranks of each trained model that TERSUM_AUTO has taken over. The
 # models that are gone stay in it, because each rank frees them at another time.
 _takeovers: weakref.WeakKeyDictionary[Any, list[frozenset[int]]] = weakref.WeakKeyDictionary()
@@ -75,7 +73,7 @@ def _tear_down(model: Any, keeps_weights: bool = False) -> None:
     ending.stop(model)
     if (attachment := attachment_of(model)) is not None:
         attachment.close()
-    carriers.pop(model, None)
+    restorers.pop(model, None)
     record.uncompressed_elements = None
     if not keeps_weights:
         untrained.release(model)
@@ -289,9 +287,14 @@ def _decide(model: Any, policy: Policy, named: Sequence[Any] | None) -> Outcome:
 
 def _attach(model: Any, optimizers: Sequence[Any], options: Options, state: State) -> Outcome:
     """Sets a model up with the given options. Under the launcher, a trial serves the lines."""
-    attachment = (SyncAttachment if options.sync else CompressAttachment)(
-        model, optimizers, options
-    )
+    attachment: Attachment
+    if options.sync:
+        from ..synced import SyncAttachment  # Only such a job loads sync().
+
+        hide_package()
+        attachment = SyncAttachment(model, optimizers, options)
+    else:
+        attachment = CompressAttachment(model, optimizers, options)
     if not _patches.EXIT.is_active:
         return Outcome(state)
     record_of(model).plan = decision.plan_of(attachment)
@@ -336,17 +339,10 @@ def _reopen(model: Any, *_: Any) -> Outcome:
 
 def _hand_back(model: Any) -> None:
     """Does what _tear_down() does, and lets the next optimizer steps deliver the residuals."""
-    attachment = attachment_of(model)
-    if not isinstance(attachment, CompressAttachment) or attachment.handle._cleared is None:
+    if isinstance(attachment := attachment_of(model), CompressAttachment):
+        residuals.hand_back(attachment, lambda: _tear_down(model))
+    else:
         _tear_down(model)
-        return
-    reducer = attachment.handle
-    if not _devices.is_capturing():
-        reducer._follow_loads()
-    assert reducer._cleared is not None
-    _owing[model] = reducer._cleared
-    handed_back[reducer._cleared] = attachment.rank, attachment.size
-    _owing[model].hand_back(lambda: _tear_down(model))
 
 
 def _release(model: Any, _: Policy, reason: str) -> Outcome:

@@ -1,23 +1,22 @@
-"""Has one class for each framework. No other code here asks which framework a model has."""
+"""Finds the class through which TERSUM_AUTO and the adapters read a model of some framework."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from ..._frameworks import FRAMEWORKS, framework_of
 from .base import Kind, Listeners, is_first_rank
-from .ddp import Ddp
-from .deepspeed import DeepSpeed
-from .fsdp1 import Fsdp1
-from .fsdp2 import Fsdp2
 
-__all__ = ["KINDS", "Kind", "Listeners", "is_first_rank", "kind_of"]
+__all__ = ["Kind", "Listeners", "all_kinds", "is_first_rank", "kind_of"]
 
-KINDS: tuple[type[Kind], ...] = (Ddp, Fsdp1, Fsdp2, DeepSpeed)
+
+def all_kinds() -> list[type[Kind]]:
+    """Returns the classes of all frameworks. Each is in attach.py of its framework's folder."""
+    return [framework.load("attach").KIND for framework in FRAMEWORKS]
 
 
 def kind_of(model: Any) -> Kind:
     """Returns the reading of a model. It keeps the model alive, so do not store it."""
-    for kind in KINDS:
-        if kind.wraps(model):
-            return kind(model)
-    return Kind(model)
+    framework = framework_of(model)
+    kind: type[Kind] = framework.load("attach").KIND if framework.name else Kind
+    return kind(model)

@@ -13,14 +13,10 @@ import torch.distributed as dist
 from .... import _devices, _torch_private
 from ...._exchange.sizes import longest_row
 from ...._patches import Function, Patch
-from ... import _compress
 from ..._compressed import COMPRESSIBLE
+from ..._frameworks import all_parameters, framework_of
 from ..._gradients.local import signs
-from ..._gradients.tap import all_parameters
-from ..._private_fsdp import sharded_units
-from ..._private_parameters import is_gathered
 from ..._weights import delta_spec_of
-from ..._wrappers import is_sharded
 from .. import optimizer_state, policy
 from ..policy import Policy
 from ..sizes import GradientSizes, Part, Sizes, WeightSizes, elements_of
@@ -99,21 +95,15 @@ def with_window(found: GradientSizes, largest: float, copies: float = 0) -> Grad
 class Kind:
     """Reads one model without changing it. No method communicates."""
 
-    is_replicated = False  # Each rank holds all of the model, and no forward pass needs the others.
-    owns_step = False  # The framework runs the backward pass and the update, and saves their state.
     nests = False  # A program may wrap each block of a network, and not the network itself.
     package = ""  # Its patches wait for this import. By default each waits for its own module.
     optional_patches: Sequence[Patch] = ()  # Some releases lack these functions.
 
     def __init__(self, model: Any) -> None:
-        self.model = model
+        self.model, self.framework = model, framework_of(model)
+        self.is_replicated, self.owns_step = self.framework.is_replicated, self.framework.owns_step
 
     # ---- patches ----
-
-    @staticmethod
-    def wraps(model: Any, /) -> bool:
-        """Returns whether this framework has wrapped or sharded the model."""
-        return False
 
     @staticmethod
     def patches(on: Listeners, launched: Policy) -> Patches:
@@ -134,7 +124,7 @@ class Kind:
     def groups(self) -> list[dist.ProcessGroup]:
         """Returns the process groups that together connect the model's ranks."""
         world: Any = dist.group.WORLD
-        return _compress.groups_of(self.model) or [world]
+        return self.framework.groups() or [world]
 
     def voting_groups(self) -> list[dist.ProcessGroup]:
         """Returns the process groups whose ranks must treat a trained model alike."""
@@ -184,8 +174,7 @@ class Kind:
 
     def _gathered_modules(self) -> list[Any]:
         """Returns the modules of fully_shard() in the model whose weights are unsharded."""
-        modules = filter(is_sharded, self.model.modules())
-        return [one for one in modules if any(map(is_gathered, sharded_units(one)))]
+        return [module for module in self.model.modules() if framework_of(module).is_gathered()]
 
     @contextlib.contextmanager
     def before_backward(self) -> Iterator[None]:
@@ -197,6 +186,12 @@ class Kind:
             still_gathered = set(self._gathered_modules())
             for module in [one for one in gathered if one not in still_gathered]:
                 module.unshard()
+
+    def catch_up(self, source: Any, checkpoint: Any) -> None:
+        """Loads Tersum's part of a checkpoint that the framework itself has loaded. Collective.
+
+        Only a framework that `owns_step` has such a part.
+        """
 
     # ---- optimizers ----
 

@@ -17,8 +17,8 @@ import torch.distributed as dist
 
 from .... import _patches, _torch_private, _waits
 from ... import _interruptions, _marks, _votes
-from ..._checkpoints import replicas
 from ..._counters import Counters, amount
+from ..._resume import replicas
 from ..._weights import DELTA, VARIABLE, advice, delta_spec_of
 from ..._weights.untrained import gatherer_of
 from .. import optimizer_state, policy, records

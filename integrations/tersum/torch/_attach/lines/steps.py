@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from .... import _torch_private, _waits
 from ..._counters import duration
-from ..._gradients.tap import all_parameters
+from ..._frameworks import all_parameters
 from ..._link import LEAST_GAIN
 from ..._trial import GATHER, REDUCE
 from ..._weights import VARIABLE, is_delta

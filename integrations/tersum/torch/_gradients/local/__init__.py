@@ -42,14 +42,9 @@ def spec_of(accumulation: str | None) -> str:
     return _SPECS[spec]
 
 
-def keeps_sums(source: Any) -> bool:
-    """Returns whether a Source keeps sums for a step's last pass. It is collective if it may."""
-    return bool(getattr(source, "keeps_sums", bool)())
-
-
 def require_no_sums(source: Any) -> None:
     """Raises RuntimeError on all ranks if closing a Source would lose sums."""
-    if keeps_sums(source):
+    if source.keeps_sums():
         raise RuntimeError(
             "Tersum cannot let go of the model between the micro-batches of a step, whose "
             f'gradients would lack the sums that accumulation="{LOCAL}" keeps. Run the last '

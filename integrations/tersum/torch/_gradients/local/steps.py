@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from .... import _devices, _patches, _torch_private
+from ...._torch_private import is_initialising_optimizer
 from ... import _groups
-from ..._private_fsdp import is_initialising_optimizer
 from . import LOCAL, VARIABLE, signs
 
 Drop = Callable[[list[Tensor]], None]

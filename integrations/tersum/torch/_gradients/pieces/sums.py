@@ -16,11 +16,11 @@ from ...._output import warn
 from ..._budget import USUAL, Budget
 from ..._errors import BackendError
 from ..._groups import Backend
-from .. import fusion
-from ..clipping import Norms
-from ..exchange import Declared, Exchange, about, residuals_in, warn_of_strays
+from .. import fusion, guard
+from ..exchange import Declared, Exchange
 from ..rules import Choice
-from ..turns import rewrites_state
+from ..saved_bytes import about, residuals_in, warn_of_strays
+from ..source import NormMeter
 from .layout import EVERY_RANK, Piece, layout_of, pieces_of
 
 
@@ -87,7 +87,7 @@ class PieceSums:
         self._works: dict[str, Any] = {}  # by parameter; None once it has been waited for
         self._submitted: dict[int, Tensor] = {}
         self.has_skipped = False  # whether skip_rest() has ended the library's current step
-        self._norms: Norms | None = None
+        self._norms: NormMeter | None = None
         self._plan(trainable)
 
     def _plan(self, names: Collection[str]) -> None:
@@ -148,7 +148,7 @@ class PieceSums:
             self._plan({*self._indices, *names})
 
     def submit(
-        self, gradients: Mapping[str, Tensor], scale: float, norms: Norms | None = None
+        self, gradients: Mapping[str, Tensor], scale: float, norms: NormMeter | None = None
     ) -> None:
         """Starts to sum gradients in place. Pieces that other ranks own keep their values.
 
@@ -180,11 +180,14 @@ class PieceSums:
             self._submitted.update(new)
             self._companions.note_submitted(new)
 
-    @rewrites_state
     def _set_scale(self, scale: float) -> None:
         """Brings the residuals to the scale of the next sums."""
-        self.exchange.set_loss_scale(self._scale, scale)
-        self._scale = scale
+
+        def rescale() -> None:
+            self.exchange.set_loss_scale(self._scale, scale)
+            self._scale = scale
+
+        guard.rewrite(rescale) if self.exchange.is_stateful else rescale()
 
     def skip_rest(self) -> None:
         """Starts to send all that was submitted, without holding it back for other parameters.

@@ -36,7 +36,12 @@ def _import_torch_first() -> None:
         importlib.import_module("torch")
 
 
-_after_import = importlib.import_module("_tersum_imports").after_import
+# Importing that file by its name would load the library.
+_IMPORTS = os.path.normpath(os.path.join(__file__, "../../../../_imports.py"))
+_spec = importlib.util.spec_from_file_location("_tersum_imports", _IMPORTS)
+assert _spec is not None and _spec.loader is not None
+_spec.loader.exec_module(_imports := importlib.util.module_from_spec(_spec))
+_after_import = _imports.after_import
 _after_import("torch", _install)
 _after_import("tersum", _import_torch_first)
 _run_shadowed_module()

@@ -1,1 +1,0 @@
-"""Saves and restores residuals within the state of a program's optimizers."""

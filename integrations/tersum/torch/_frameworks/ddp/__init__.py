@@ -1,0 +1,1 @@
+"""Holds all code that knows DistributedDataParallel."""

@@ -1,0 +1,1 @@
+"""Holds all code that knows fully_shard() (FSDP2)."""
