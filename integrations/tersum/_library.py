@@ -259,6 +259,7 @@ _FUNCTIONS = """
     exchange_momentum      pointer size pointer
     exchange_get_statistics pointer pointer
     exchange_get_slices    pointer pointer pointer
+    exchange_get_buckets   pointer pointer size
     rules_for_muon         text text pointer size pointer
     exchange_destroy       pointer
     exchange_set_residuals pointer pointer size

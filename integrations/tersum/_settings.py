@@ -32,7 +32,12 @@ def number(name: str) -> int:
     try:
         return _number(name, os.environ.get(name, ""))
     except InvalidArgument:
-        return _number(name, "")
+        return default(name)
+
+
+def default(name: str) -> int:
+    """Returns what number() returns if the variable is not set."""
+    return _number(name, "")
 
 
 def switch(name: str) -> bool | None:

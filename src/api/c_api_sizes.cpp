@@ -135,3 +135,20 @@ int tersum_exchange_get_slices(const tersum_exchange_t* exchange, uint64_t* slic
     credit = state->plan().schedule.credit_bytes;
   });
 }
+
+int tersum_exchange_get_buckets(const tersum_exchange_t* exchange, int* buckets, size_t count) {
+  using tersum::c_api::required;
+  return tersum::c_api::guarded([&] {
+    const std::span result(&required(buckets, "buckets"), count);
+    const auto state = required(exchange, "exchange").exchange.state()->now();
+    const tersum::ExchangePlan& plan = state->plan();
+    if (count != plan.gradients.size())
+      throw tersum::Error(tersum::Code::InvalidArgument,
+                          "count is " + std::to_string(count) + ", but the exchange has " +
+                              std::to_string(plan.gradients.size()) + " gradients");
+    const bool waits_for_all = plan.schedule.policy == tersum::scheduler::Policy::Dear;
+    std::ranges::transform(plan.gradients, result.begin(), [&](const auto& gradient) {
+      return waits_for_all ? 0 : plan.slices[gradient.slices.front()].bucket;
+    });
+  });
+}

@@ -4,13 +4,12 @@
 
 #include <algorithm>
 #include <limits>
-#include <map>
-#include <tuple>
 
 #include "compressors/feedback.hpp"
 #include "compressors/rules.hpp"
 #include "compressors/text.hpp"
 #include "compressors/wire/hash.hpp"
+#include "scheduler/owners.hpp"
 #include "src/base/config.hpp"
 #include "src/exchange/sizes/device_sizes.hpp"
 
@@ -114,40 +113,22 @@ std::shared_ptr<const Compressor> cast_for(const PlannedGradient& gradient,
   return gradient.dtype == DType::Float16 ? fp16 : nullptr;
 }
 
-/// All hosts send a slice with an owner over one link: that into the owner's host. So owners take
-/// turns by bytes, host after host, and priorities only order the slices of each.
-void let_owners_take_turns(ExchangePlan& plan) {
+/// Sets the turns of the slices as scheduler::let_owners_take_turns() orders them.
+void assign_turns(ExchangePlan& plan) {
   if (plan.hosts.hosts() == 1 || !plan.has_owners) return;
-  // Bytes of its slices so far, its place on its host, and that host.
-  using Progress = std::tuple<std::size_t, std::size_t, std::size_t>;
-  std::map<std::optional<int>, Progress> owners;
-  const auto& members = plan.hosts.members();
-  for (std::size_t host = 0; host < members.size(); ++host)
-    for (std::size_t seat = 0; seat < members[host].size(); ++seat)
-      owners[members[host][seat]] = {0, seat, host};
-  std::multimap<int, PlannedSlice*> by_priority;
-  for (PlannedSlice& slice : plan.slices) by_priority.emplace(slice.priority, &slice);
-  std::multimap<Progress, PlannedSlice*> by_turn;
-  for (const auto& [priority, slice] : by_priority) {
-    Progress& progress = owners[plan.gradients[slice->gradients.front()].owner];
-    by_turn.emplace(progress, slice);
-    std::get<0>(progress) += slice->bytes;
-  }
-  int turn = 0;
-  for (const auto& [progress, slice] : by_turn) slice->turn = turn++;
+  std::vector<scheduler::OwnedSlice> owned;
+  for (const PlannedSlice& slice : plan.slices)
+    owned.push_back({plan.gradients[slice.gradients.front()].owner, slice.priority, slice.bytes});
+  const std::vector<int> turns = scheduler::let_owners_take_turns(owned, plan.hosts.members());
+  for (std::size_t index = 0; index < turns.size(); ++index) plan.slices[index].turn = turns[index];
 }
 
-/// The credit must hold a slice for the owners on all hosts, or some links idle. A rank that only
-/// sends a slice of `lean` keeps nothing but its payload, so that slice counts by its time on the
-/// link. Where hosts have several ranks, each has a credit for the slices that it holds.
-std::size_t charge_of(const ExchangePlan& plan, const PlannedSlice& slice) {
+/// Returns the size of a slice's payload if this rank only sends it, and keeps nothing else of it.
+std::optional<std::size_t> sent_payload_of(const ExchangePlan& plan, const PlannedSlice& slice) {
   const PlannedGradient& first = plan.gradients[slice.gradients.front()];
   const bool only_sends = first.owner && *first.owner != plan.hosts.rank() && !first.is_relayed;
-  if (!only_sends || plan.hosts.hosts() < plan.hosts.ranks() ||
-      first.method->traits().name != "lean" || first.has_state)
-    return slice.bytes;
-  return std::max(first.method->max_payload_bytes(slice.bytes / element_bytes(first.dtype)),
-                  slice.bytes / static_cast<std::size_t>(plan.hosts.hosts() - 1));
+  if (!only_sends || first.method->traits().name != "lean" || first.has_state) return std::nullopt;
+  return first.method->max_payload_bytes(slice.bytes / element_bytes(first.dtype));
 }
 
 /// What ranks compare of `plan`, whose gradients have the keys of `inputs` and the slices of `cut`.
@@ -310,11 +291,13 @@ ExchangePlan::ExchangePlan(const CommunicatorState& communicator, std::vector<Gr
     // A gradient that its compressor cannot cut would take all credit for a small payload.
     const PlannedGradient& first = gradients[slice.gradients.front()];
     const bool is_whole = inputs[slice.gradients.front()].block_count == 0 && !first.on_device();
-    slice.charge = std::max(is_whole ? std::min(slice.bytes, usual) : charge_of(*this, slice),
-                            runtime::kSmallestCharge);
+    const std::size_t charge =
+        is_whole ? std::min(slice.bytes, usual)
+                 : scheduler::charge_of(slice.bytes, sent_payload_of(*this, slice), hosts.members());
+    slice.charge = std::max(charge, runtime::kSmallestCharge);
     slice.turn = slice.priority;
   }
-  let_owners_take_turns(*this);
+  assign_turns(*this);
   dense_bytes_per_step = (ranks - 1) * elements * 4 / ranks;
   if (communicator.group->rank() != 0) return;
   for (const std::string& rule : rules.without_match(keys)) session.engine().logger().warn(rule);

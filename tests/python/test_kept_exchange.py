@@ -1,14 +1,17 @@
 """The exchange that keeps residuals over plans and ranks, and what is known of its saved state."""
 
 import array
+import ctypes
+import os
 import unittest
+from unittest import mock
 
 import ranks
 import tersum
 from tersum._arrays import view
 from tersum._exchange.checkpoint import About, about, residuals_in
 from tersum._exchange.kept import KeptExchange, Options, Planned
-from tersum._library import DTYPES
+from tersum._library import DTYPES, InvalidArgument, call
 
 
 def plan(kept, communicator, names, length=2):
@@ -49,6 +52,20 @@ class Kept(unittest.TestCase):
             return step(kept, a=[0, 0], b=[0, 0]), kept.counters()["steps"]
 
         self.assertEqual(ranks.run(2, train), [({"a": [0, 3], "b": [1, 0]}, 3)] * 2)
+
+    def test_the_plan_tells_which_gradients_share_a_bucket(self):
+        def buckets(communicator):
+            # The backward pass begins with the last one, and two of them fill a bucket.
+            gradients = [Planned(str(place), (4,), DTYPES["float32"], place) for place in range(5)]
+            kept = KeptExchange()
+            kept.replan(communicator, gradients, Options(compressor="none", bucket_bytes=32))
+            with self.assertRaisesRegex(InvalidArgument, "count is 4, but the exchange has 5"):
+                call("exchange_get_buckets", kept._handle, (ctypes.c_int * 4)(), 4)
+            return kept.buckets()
+
+        self.assertEqual(ranks.run(2, buckets), [[2, 1, 1, 0, 0]] * 2)
+        with mock.patch.dict(os.environ, TERSUM_POLICY="dear"):
+            self.assertEqual(ranks.run(2, buckets), [[0] * 5] * 2)
 
     def test_a_job_of_any_size_loads_the_states_of_all_ranks(self):
         for before, now, owed in (1, 2, 2), (2, 1, 3), (2, 3, 3):

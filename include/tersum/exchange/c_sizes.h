@@ -74,6 +74,13 @@ TERSUM_API int tersum_sizes_of(const tersum_load_t* load, tersum_sizes_t* sizes)
 TERSUM_API int tersum_exchange_get_slices(const tersum_exchange_t* exchange, uint64_t* slice_bytes,
                                           uint64_t* credit_bytes);
 
+/** Sets buckets[i] to the number of the bucket in which gradient i travels. `count` is the number of
+ * gradients. A gradient's result arrives once all ranks have submitted its whole bucket. Under the
+ * policy `dear` that takes all gradients, so all get the number 0. With TERSUM_PLAN=auto, the first
+ * submission of a step can change the buckets. */
+TERSUM_API int tersum_exchange_get_buckets(const tersum_exchange_t* exchange, int* buckets,
+                                           size_t count);
+
 /** A preset names an intent, and Muon needs more bits than some presets send. Sets *added to the
  * rules that must come before `rules` if Muon takes the gradients `keys`[count], or to "" if these
  * keep their compressors. No setting is read. The text lasts until this thread's next call. */

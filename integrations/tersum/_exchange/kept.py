@@ -162,6 +162,15 @@ class KeptExchange(MarkedExchange):
         """Returns the sizes with which the library works on the present plan."""
         return slices_of(self._handle)
 
+    def buckets(self) -> list[int]:
+        """Returns the number of each gradient's bucket, which must be complete before it travels.
+
+        With TERSUM_PLAN=auto, the first submit() of a step can change them.
+        """
+        buckets = (ctypes.c_int * len(self.gradients))()
+        call("exchange_get_buckets", self._handle, buckets, len(buckets))
+        return list(buckets)
+
     def counters(self) -> Counter[str]:
         """Returns this rank's counters, such as steps and sent_bytes, summed over all plans."""
         now = ExchangeStatistics(size=ctypes.sizeof(ExchangeStatistics))

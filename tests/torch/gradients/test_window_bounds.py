@@ -14,8 +14,7 @@ MIB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def without_settings(monkeypatch):
-    for name in "BUCKET_BYTES", "DEVICE_SLICE_BYTES", "PLAN", "POLICY":
-        monkeypatch.delenv(f"TERSUM_{name}", raising=False)
+    monkeypatch.delenv("TERSUM_BUCKET_BYTES", raising=False)
 
 
 def test_sizes_of_buckets_and_windows(monkeypatch):
@@ -43,37 +42,18 @@ def test_the_stub_of_a_large_gradient_waits_for_no_other_gradient():
     stubs = fusion.stubs_of(sizes, names, 20000)
     assert stubs == {1: 2, 5: 4}
     places = fusion.positions(sizes, owners, True, stubs)
-    companions = fusion.Companions(sizes, owners, places, 20000)
-    for pieces in [1, 2], [4, 5]:
-        companions.begin_step()
-        companions.note_submitted(pieces)
-        assert companions.are_complete(pieces)
+    # Each stub lies among the pieces of another owner, and no bucket reaches across those.
+    order = sorted(range(7), key=places.__getitem__)
+    runs = [list(run) for _, run in itertools.groupby(order, owners.__getitem__)]
+    assert [1] in runs and [5] in runs
 
 
-@pytest.mark.parametrize(
-    ("chosen", "variables", "right"),
-    [
-        (29, {}, "a b cd cd e"),
-        (30, {}, "ab ab cd cd e"),
-        (36, {"PLAN": "Auto"}, "abcd abcd abcd abcd e"),
-        (1, {"POLICY": "dear"}, "abcde abcde abcde abcde abcde"),
-        (0, {"BUCKET_BYTES": "35", "DEVICE_SLICE_BYTES": "1"}, "ab abc bcd cd e"),
-        (0, {"BUCKET_BYTES": "1", "DEVICE_SLICE_BYTES": "40"}, "ab abcd bcd bcd e"),
-    ],
-)
-def test_a_piece_waits_for_those_that_may_share_its_bucket(monkeypatch, chosen, variables, right):
-    for name, value in variables.items():
-        monkeypatch.setenv(f"TERSUM_{name}", value)
-    # In the order of their positions, a to d have 10, 20, 15 and 5 bytes. e has another owner.
-    names, found = "cadeb", dict.fromkeys("abcde", "")
-    companions = fusion.Companions([15, 10, 5, 1, 20], [0, 0, 0, 1, 0], [4, 0, 6, 8, 2], chosen)
-    for missing in "abcde":
-        companions.begin_step()
-        companions.note_submitted(at for at, name in enumerate(names) if name != missing)
-        assert not companions.are_complete(range(5))
-        for at, name in enumerate(names):
-            found[name] += missing * (not companions.are_complete([at]))
-    assert " ".join(found.values()) == right
+def test_a_piece_waits_for_the_rest_of_its_bucket():
+    companions = fusion.Companions([0, 1, 0, 2])
+    companions.note_submitted([0, 1])
+    assert [companions.are_complete([index]) for index in range(4)] == [False, True, False, False]
+    companions.note_submitted([2])
+    assert companions.are_complete([0, 1, 2]) and not companions.are_complete([0, 3])
 
 
 class Link:

@@ -440,6 +440,10 @@ class Exchange:
         """Returns the sizes with which the library works on the present plan."""
         return self._kept.slices()
 
+    def buckets(self) -> list[int]:
+        """Returns the number of each gradient's bucket in the present plan."""
+        return self._kept.buckets()
+
     def counters(self) -> Counter[str]:
         """Returns this rank's counts of bytes sent and the like, summed over all plans so far."""
         return self._kept.counters()

@@ -6,15 +6,11 @@ compressor. A piece may be held back until the rest of its bucket has been submi
 
 from __future__ import annotations
 
-import bisect
 import itertools
-import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from ... import _settings
-
-_SMALL = 4096  # smaller pieces, in bytes, stay uncompressed unless TERSUM_COMPRESS_MIN_BYTES is set
-_DEVICE_SLICE = 32 << 20  # the most bytes that the library chooses for a slice on GPUs
 
 
 def bucket_bytes(wanted: int) -> int:
@@ -47,7 +43,8 @@ def positions(
 ) -> list[int]:
     """Returns a position for each piece of a gradient. Neighbours may then share a message.
 
-    Lower positions have priority. Pieces below 4096 bytes get the lowest, grouped by owner.
+    Lower positions have priority. Pieces that are by default too small to be compressed get the
+    lowest, grouped by owner.
 
     sizes: The bytes of each piece, in the order of the forward pass.
     owners: The rank that receives each piece's sum, or -1 for all ranks.
@@ -57,15 +54,16 @@ def positions(
     stubs: A result of stubs_of(), for `by_owner`. Each stub follows its largest piece. So it lies
         among the pieces of another owner, and travels alone.
     """
-    count = len(sizes)
+    # Stored states depend on the positions, so these do not follow the variable itself.
+    count, small = len(sizes), _settings.default("TERSUM_COMPRESS_MIN_BYTES")
     if not by_owner:
         pairs = enumerate(zip(sizes, owners))
-        return [owner + 1 if size < _SMALL else 2 * count + at for at, (size, owner) in pairs]
+        return [owner + 1 if size < small else 2 * count + at for at, (size, owner) in pairs]
 
     def order_of(index: int) -> tuple[bool, int, int, bool]:
         """Returns the key by which a piece is sorted."""
         leader = (stubs or {}).get(index, index)
-        return sizes[leader] >= _SMALL, owners[leader], -leader, index != leader
+        return sizes[leader] >= small, owners[leader], -leader, index != leader
 
     return _places_in(sorted(range(count), key=order_of))
 
@@ -75,64 +73,28 @@ def _places_in(order: Sequence[int]) -> list[int]:
     return sorted(range(len(order)), key=order.__getitem__)
 
 
-def _largest_bucket(chosen: int) -> float:
-    """Returns an upper bound of the bytes that the library fuses into one bucket.
-
-    It is infinite with TERSUM_PLAN=auto. Otherwise it is `chosen`, the bucket size that the
-    exchange asked for. If that is 0, it is the larger of the configured bucket and slice sizes.
-    """
-    if _settings.variable("TERSUM_PLAN") == "auto":
-        return math.inf
-    return chosen or max(
-        _settings.number("TERSUM_BUCKET_BYTES"),
-        _settings.number("TERSUM_DEVICE_SLICE_BYTES") or _DEVICE_SLICE,
-    )
-
-
 class Companions:
     """Tracks which gradient pieces were submitted in a step, to tell which are safe to wait for.
 
     The library holds a piece back until all pieces of its bucket have been submitted.
     """
 
-    def __init__(
-        self, sizes: Sequence[int], owners: Sequence[int], places: Sequence[int], chosen: int
-    ) -> None:
-        """Works out which pieces may share a bucket with each piece. None is submitted yet.
+    def __init__(self, buckets: Sequence[int]) -> None:
+        """Begins a step in which no piece has been submitted.
 
-        sizes: The bytes of each piece. The other methods take indices into this sequence.
-        owners: The rank that receives each piece's sum, or -1 for all ranks.
-        places: Each piece's position, as positions() returns it.
-        chosen: The bucket size in bytes that the exchange asked for, or 0 for the default.
+        buckets: The bucket of each piece, as the exchange's plan has it. The other methods take
+            indices into this sequence.
         """
-        order = sorted(range(len(sizes)), key=places.__getitem__)
-        self._places = _places_in(order)
-        self._missing = bytearray(b"\1") * len(order)  # indexed by position
-        self._ranges = [(0, len(order))] * len(order)
-        if _settings.variable("TERSUM_POLICY") == "dear":
-            return  # Under this policy no slice finishes before all have started.
-        reach, first = _largest_bucket(chosen), 0
-        starts = [0, *itertools.accumulate(sizes[index] for index in order)]
-        for _, run in itertools.groupby(order, owners.__getitem__):
-            end = first + len(list(run))
-            for place in range(first, end):
-                low = bisect.bisect_left(starts, starts[place + 1] - reach, first, place)
-                high = bisect.bisect_right(starts, starts[place] + reach, place + 2, end + 1) - 1
-                self._ranges[place] = low, high
-            first = end
-
-    def begin_step(self) -> None:
-        """Marks all pieces as not submitted."""
-        self._missing = bytearray(b"\1") * len(self._missing)
+        self._buckets = buckets
+        self._missing = Counter(buckets)  # the pieces of each bucket that are yet to come
 
     def note_submitted(self, indices: Iterable[int]) -> None:
-        """Notes that these pieces have been handed to the library."""
-        for index in indices:
-            self._missing[self._places[index]] = 0
+        """Notes that these pieces have been handed to the library. Each comes once in a step."""
+        self._missing.subtract(self._buckets[index] for index in indices)
 
     def are_complete(self, indices: Iterable[int]) -> bool:
-        """Returns whether these pieces, and all that may share a bucket with them, were submitted.
+        """Returns whether these pieces, and all that share a bucket with them, were submitted.
 
         If so, their sums will arrive even if nothing more is submitted.
         """
-        return all(self._missing.find(1, *self._ranges[self._places[at]]) < 0 for at in indices)
+        return not any(self._missing[self._buckets[index]] for index in indices)

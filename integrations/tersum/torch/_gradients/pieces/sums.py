@@ -88,6 +88,7 @@ class PieceSums:
         self._submitted: dict[int, Tensor] = {}
         self.has_skipped = False  # whether skip_rest() has ended the library's current step
         self._norms: NormMeter | None = None
+        self._companions: fusion.Companions | None = None  # None before a step's first piece
         self._plan(trainable)
 
     def _plan(self, names: Collection[str]) -> None:
@@ -106,7 +107,6 @@ class PieceSums:
             parameters = [piece.parameter for piece in self._planned]
             stubs = fusion.stubs_of(sizes, parameters, self._bucket_bytes)
         places = fusion.positions(sizes, owners, self._bucket_bytes > 0, stubs)
-        self._companions = fusion.Companions(sizes, owners, places, self._bucket_bytes)
         declared = [
             Declared(one.name, one.shape, one.dtype, place, one.owner, segments=(one.segment,))
             for one, place in zip(self._planned, places)
@@ -164,8 +164,7 @@ class PieceSums:
             if scale != self._scale:
                 self._set_scale(scale)
             self.exchange.set_loss_scale(scale)  # It does not know the scale after a load.
-            self._norms = norms
-            self._companions.begin_step()
+            self._norms, self._companions = norms, None
         elif self.has_skipped and gradients:
             self._resume()
         new: dict[int, Tensor] = {}
@@ -178,6 +177,8 @@ class PieceSums:
             work = self.exchange.submit(list(new), list(new.values()))
             self._works.update(dict.fromkeys(gradients, work))
             self._submitted.update(new)
+            if self._companions is None:  # The plan is certain once the step has begun.
+                self._companions = fusion.Companions(self.exchange.buckets())
             self._companions.note_submitted(new)
 
     def _set_scale(self, scale: float) -> None:
@@ -207,14 +208,14 @@ class PieceSums:
         """
         self.wait_for(list(self._works))
         self.exchange.repeat_step()
-        self._companions.begin_step()
+        self._companions = None
         self.has_skipped = False
 
     def can_wait_for(self, name: str) -> bool:
         """Returns whether a submitted parameter's sums will arrive without more submissions."""
         if self.has_skipped or self._works[name] is None:
             return True
-        return self._companions.are_complete(self._indices[name])
+        return self._companions is not None and self._companions.are_complete(self._indices[name])
 
     def wait_for(self, names: Collection[str]) -> None:
         """Blocks until the sums of these submitted parameters arrive, and releases their tensors.
