@@ -134,8 +134,9 @@ class GradientExchange {
   /// optimizer leaves to the compressor.
   bool can_drop_state() const;
   /// For loops that do not apply each result exactly once, where error feedback is wrong. It commits,
-  /// and from then on gradients that had state travel in 8 bits, or uncompressed if their spec was
-  /// finer. Collective, blocks. Error InvalidState unless can_drop_state().
+  /// and from then on an unbiased codec goes on without it. Other gradients that had state travel in 8
+  /// bits, or uncompressed if their spec was finer. Collective, blocks.
+  /// Error InvalidState unless can_drop_state().
   void drop_state();
   /// After that: returns what to add to the gradient in the next applied update, or nothing. Ask again
   /// for the update after it, or a momentum would amplify the first addend. It is in fp32, has the

@@ -66,8 +66,9 @@ TERSUM_API int tersum_exchange_hold_deadlines(tersum_exchange_t* exchange, int i
 TERSUM_API int tersum_exchange_describe_state(const tersum_exchange_t* exchange, int* remembers,
                                               int* can_drop);
 
-/** Commits. From then on, gradients that had state travel in 8 bits, or uncompressed if their spec was
- * finer. Blocks until all ranks have called it. TERSUM_INVALID_STATE unless it can drop its state. */
+/** Commits. From then on, an unbiased codec goes on without error feedback. Other gradients that had
+ * state travel in 8 bits, or uncompressed if their spec was finer. Blocks until all ranks have called it.
+ * TERSUM_INVALID_STATE unless it can drop its state. */
 TERSUM_API int tersum_exchange_drop_state(tersum_exchange_t* exchange);
 
 /** After that: writes to values[count] of the gradient what to add to it in the next applied update.

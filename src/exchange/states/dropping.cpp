@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "compressors/around_method.hpp"
 #include "compressors/feedback.hpp"
 #include "compressors/kernels/convert.hpp"
 #include "src/exchange/checkpoints/merged.hpp"
@@ -59,6 +60,11 @@ bool defines_update(const PlannedGradient& gradient) {
 
 std::shared_ptr<const Compressor> method_without_state(const PlannedGradient& gradient) {
   if (!keeps_values(gradient) || defines_update(gradient)) return gradient.method;
+  if (const auto* around = dynamic_cast<const compressors::AroundMethod*>(gradient.method.get())) {
+    const Compressor& codec = around->base();
+    if (codec.traits().bias == Bias::Unbiased && codec.make_state(1) == nullptr)
+      return {gradient.method, &codec};
+  }
   return make_compressor(is_finer_than_bytes(*gradient.method) ? "none" : "lean:bits=8");
 }
 

@@ -138,16 +138,20 @@ TEST_F(KeptState, ADroppedMomentumReturnsToTheOptimizerAndTheResidualCountsOnce)
   EXPECT_NEAR(moved[1], 4, 1e-6);  // This is what dense training gives.
 }
 
-TEST(DroppedState, GivesWayToEightBitsOrToNoCompression) {
+TEST(DroppedState, KeepsAnUnbiasedCodecAndReplacesOthers) {
   constexpr const char* kBytes = "lean:bits=8";
   Model model{gradient("a", 600)};
   model[0].shape = {20, 30};
   World world = make_world(1);
-  const std::pair<const char*, const char*> cases[] = {
-      {"preset:small", kBytes}, {"preset:safe", kBytes},
-      {"powersgd", kBytes},     {"topk+ef21", kBytes},
-      {"fp16+ef", "none"},      {"topk:ratio=0.5+ef", "none"},
-      {"lean", "lean:bits=4"},  {"terngrad", "terngrad:clip=2.5"}};
+  const std::pair<const char*, const char*> cases[] = {{"preset:small", "lean:bits=4"},
+                                                       {"preset:safe", kBytes},
+                                                       {"lean:bits=3+ef21", "lean:bits=3"},
+                                                       {"powersgd", kBytes},
+                                                       {"topk+ef21", kBytes},
+                                                       {"fp16+ef", "none"},
+                                                       {"topk:ratio=0.5+ef", "none"},
+                                                       {"lean", "lean:bits=4"},
+                                                       {"terngrad", "terngrad:clip=2.5"}};
   for (const auto& [spec, after] : cases) {
     GradientExchange exchange(world[0], model, compressing(spec));
     exchange.set_step(5);
