@@ -60,11 +60,13 @@ bool defines_update(const PlannedGradient& gradient) {
 
 std::shared_ptr<const Compressor> method_without_state(const PlannedGradient& gradient) {
   if (!keeps_values(gradient) || defines_update(gradient)) return gradient.method;
-  if (const auto* around = dynamic_cast<const compressors::AroundMethod*>(gradient.method.get())) {
-    const Compressor& codec = around->base();
-    if (codec.traits().bias == Bias::Unbiased && codec.make_state(1) == nullptr)
-      return {gradient.method, &codec};
-  }
+  const Compressor* codec = gradient.method.get();
+  while (const auto* around = dynamic_cast<const compressors::AroundMethod*>(codec))
+    codec = &around->base();
+  const CompressorTraits& traits = codec->traits();
+  if (traits.bias == Bias::Unbiased && traits.aggregation != Aggregation::Rounds &&
+      codec->make_state(1) == nullptr)
+    return {gradient.method, codec};
   return make_compressor(is_finer_than_bytes(*gradient.method) ? "none" : "lean:bits=8");
 }
 
