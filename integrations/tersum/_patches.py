@@ -31,6 +31,8 @@ class Listeners(list[Function]):
 # A Wrap builds the replacement function from the original and the list of listeners.
 Wrap = Callable[[Function, Listeners], Function]
 ALL: list[Patch] = []
+# Maps each removed wrapper to the function that it calls. Two patches may wrap the same function.
+_REMOVED: weakref.WeakKeyDictionary[Function, Function] = weakref.WeakKeyDictionary()
 
 
 class Patch:
@@ -175,8 +177,15 @@ class Patch:
                 if getattr(owner, name) is old:
                     setattr(owner, name, new)
 
+        def undo() -> None:
+            """Restores the original, without any wrappers inside ours that were removed earlier."""
+            _REMOVED[ours] = restored = original
+            while restored in _REMOVED:
+                restored = _REMOVED[restored]
+            replace(ours, restored)
+
         replace(original, ours)
-        return functools.partial(replace, ours, original)
+        return undo
 
 
 class _Hook(Patch):
