@@ -16,7 +16,7 @@ import functools
 import itertools
 import multiprocessing
 import statistics
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -171,7 +171,11 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=1, help="trainings that run at once")
     options = parser.parse_args()
     with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn")) as pool:
-        submit = functools.cache(functools.partial(pool.submit, train, options))
+
+        @functools.cache
+        def submit(use: Use, build: Path | None, seed: int) -> Future[list[float]]:
+            return pool.submit(train, options, use, build, seed)
+
         rows = {
             (name, build): [
                 submit(USES[name] if build else Use("none", USES[name].optimizer), build, seed + 1)
