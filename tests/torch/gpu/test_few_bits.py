@@ -7,7 +7,7 @@ from gpu_support import TWO_HOSTS, TWO_HOSTS_OF_TWO
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-SPECS = {"lean:bits=1": 0.75, "lean:bits=2": 0.36, "preset:lean": 0.1, "preset:muon": 0.012}
+SPECS = {"lean:bits=1": 0.75, "lean:bits=2": 0.36, "preset:lean": 0.1, "preset:muon": 0.007}
 
 
 class Vector(nn.Module):

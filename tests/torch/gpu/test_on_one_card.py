@@ -11,7 +11,7 @@ import torch.distributed as dist
 from branches import SIZE, STEPS, compare_streams
 from gpu_support import TWO_HOSTS, TWO_HOSTS_OF_TWO, join_beside_nccl, keep_busy
 from tersum.torch import _groups
-from tersum.torch._frameworks.zero.engine import Division
+from tersum.torch._frameworks.zero.engine import Division, EngineListener
 from tersum.torch._frameworks.zero.stage3 import Stage3
 from tersum.torch._gradients.local.share import Share
 from tersum.torch._gradients.pieces import Piece, PieceSums, cut
@@ -38,7 +38,8 @@ def stage3_without_deepspeed(rank, names, partition_grads):
         ipg_buckets={},
         partition_grads=partition_grads,
     )
-    stage._engine, stage._names = SimpleNamespace(device=rank.device), names
+    stage._engine = SimpleNamespace(device=rank.device, _tersum_listener=EngineListener(names))
+    stage._names = names
     stage._backend, stage._spread, stage._division = backend, None, Division()
     stage.partitions = SimpleNamespace(counters=SimpleNamespace(count_replaced=lambda *_: None))
     stage._sums = PieceSums(

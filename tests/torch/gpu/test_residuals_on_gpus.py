@@ -42,6 +42,8 @@ def goes_on(rank, interface, spec, stored):
     saved, expected = stored[0][spec]["weights"]
     if interface == "horovod" and spec in SHARED:
         assert (found - expected).norm() < 0.03 * (saved - expected).norm(), spec
+    elif spec.startswith("lean"):  # The same residuals arrive through another codec.
+        assert (found - expected).norm() < 0.01 * (saved - expected).norm(), spec
     elif spec.startswith("dgc"):  # That release rounded differently when it took the momentum out.
         assert (found - expected).norm() < 1e-6 * expected.norm()
     else:

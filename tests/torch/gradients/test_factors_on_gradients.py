@@ -55,8 +55,8 @@ def varies(rank, kind):
 
 @pytest.mark.ci(on="gpus", only=["ddp", "fsdp2"])
 @pytest.mark.parametrize("kind", ["ddp", "overlap", "momentum", "fsdp2", "original"])
-def test_a_token_count_does_not_scale_the_residual(job, capfd, kind):
-    job(varies, kind, backend="gloo")
+def test_a_token_count_does_not_scale_the_residual(job, device, capfd, kind):
+    job(varies, kind, backend="gloo" if device == "cpu" else "tersum")
     assert capfd.readouterr().err.count(LINE) == 1
 
 
