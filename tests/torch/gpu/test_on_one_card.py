@@ -38,7 +38,9 @@ def stage3_without_deepspeed(rank, names, partition_grads):
         ipg_buckets={},
         partition_grads=partition_grads,
     )
-    stage._engine = SimpleNamespace(device=rank.device, _tersum_listener=EngineListener(names))
+    stage._engine = SimpleNamespace(
+        device=rank.device, optimizer=stage._optimizer, _tersum_listener=EngineListener(names)
+    )
     stage._names = names
     stage._backend, stage._spread, stage._division = backend, None, Division()
     stage.partitions = SimpleNamespace(counters=SimpleNamespace(count_replaced=lambda *_: None))
