@@ -23,6 +23,7 @@
 #include "tersum/c_exchange.h"
 #include "tersum/c_named.h"
 #include "tersum/c_parameters.h"
+#include "tersum/c_steps.h"
 #include "tersum/c_streams.h"
 #include "tersum/c_sync.h"
 #include "tersum/exchange/c_fetch.h"

@@ -8,6 +8,8 @@
 #include <set>
 #include <string>
 
+#include "src/base/step_log.hpp"
+
 namespace tersum {
 
 /// How well the gradients are compressed, when they were last looked at. Any thread.
@@ -53,16 +55,32 @@ class Counters {
  public:
   std::atomic<std::uint64_t> sent_bytes{0};  ///< of all calls and exchanges
   std::atomic<std::uint64_t> failed_calls{0};
-  std::atomic<std::uint64_t> step{0};  ///< training steps that are done
-  /// What these steps have sent, and what dense fp32 all-reduces would have.
+  /// What the training steps have sent, and what dense fp32 all-reduces would have.
   std::atomic<std::uint64_t> step_bytes{0}, dense_bytes{0};
   QualityRecord quality;
 
+  /// Counts a sync method's steps, whose number is exact.
   void count_step(std::uint64_t steps, std::uint64_t sent, std::uint64_t dense) noexcept {
-    step = steps;
+    sync_steps_ = steps;
+    count_exchange(steps, sent, dense);
+  }
+  /// Counts an exchange of gradients, of which an optimizer step may have several.
+  void count_exchange(std::uint64_t exchanges, std::uint64_t sent, std::uint64_t dense) noexcept {
+    exchanges_ = exchanges;
     step_bytes += sent;
     dense_bytes += dense;
   }
+
+  /// Returns the completed optimizer steps, or the exchanges if no front end reports steps.
+  std::uint64_t steps() const noexcept {
+    if (const std::uint64_t steps = sync_steps_; steps > 0) return steps;
+    const StepLog& log = StepLog::of_process();
+    return log.completed() > steps_before_ ? log.completed() : exchanges_.load();
+  }
+
+ private:
+  std::atomic<std::uint64_t> sync_steps_{0}, exchanges_{0};
+  const std::uint64_t steps_before_ = StepLog::of_process().completed();
 };
 
 }  // namespace tersum

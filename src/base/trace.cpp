@@ -12,7 +12,20 @@ std::int64_t nanoseconds(Trace::Clock::time_point time) noexcept {
   return std::chrono::duration_cast<std::chrono::nanoseconds>(time.time_since_epoch()).count();
 }
 
+std::atomic<bool> is_any_trace_enabled{false};
+
 }  // namespace
+
+Trace::Trace(int rank, bool enabled, std::size_t capacity)
+    : rank_(rank), enabled_(enabled && capacity > 0), capacity_(capacity) {
+  if (enabled_) is_any_trace_enabled = true;
+}
+
+Trace* Trace::of_compute() noexcept {
+  if (!is_any_trace_enabled) return nullptr;
+  static auto* const trace = new (std::nothrow) Trace(0, true);  // It outlives all engines.
+  return trace;
+}
 
 void Trace::span(std::string_view lane, std::string_view name, std::string_view category,
                  Clock::time_point begin, Clock::time_point end,
@@ -38,13 +51,15 @@ void Trace::span(std::string_view lane, std::string_view name, std::string_view 
 std::vector<std::byte> Trace::serialise(std::chrono::nanoseconds clock_offset) const {
   if (!enabled_) return {};
   nlohmann::json records = nlohmann::json::array();
-  {
-    const std::lock_guard lock(mutex_);
-    for (const TraceRecord& r : records_) {
+  for (const Trace* source : {this, static_cast<const Trace*>(of_compute())}) {
+    if (source == nullptr) continue;
+    const std::lock_guard lock(source->mutex_);
+    for (const TraceRecord& r : source->records_) {
+      if (source != this && r.end_ns < nanoseconds(created_)) continue;
       records.push_back(
           nlohmann::json::array({r.lane, r.name, r.category, r.begin_ns + clock_offset.count(),
                                  r.end_ns + clock_offset.count(), r.arguments.key,
-                                 r.arguments.slice, r.arguments.bytes}));
+                                 r.arguments.slice, r.arguments.bytes, r.arguments.details}));
     }
   }
   const nlohmann::json blob = {

@@ -21,6 +21,7 @@ struct TraceArguments {
   std::string key;          ///< gradients, comma-separated, or the collective's name
   std::int64_t slice = -1;  ///< index in the plan
   std::int64_t bytes = -1;  ///< uncompressed, or payload: as the span's category says
+  std::string details = {};  ///< a JSON object with further arguments
 };
 
 struct TraceRecord {
@@ -38,10 +39,13 @@ class Trace {
   using Clock = std::chrono::steady_clock;
   static constexpr std::size_t kCapacity = 1u << 16;
 
-  explicit Trace(int rank = 0, bool enabled = false, std::size_t capacity = kCapacity)
-      : rank_(rank), enabled_(enabled && capacity > 0), capacity_(capacity) {}
+  explicit Trace(int rank = 0, bool enabled = false, std::size_t capacity = kCapacity);
   Trace(const Trace&) = delete;
   Trace& operator=(const Trace&) = delete;
+
+  /// The process's steps and compute phases, or null until a communicator has enabled its trace.
+  /// serialise() includes those that have ended since the trace was created.
+  static Trace* of_compute() noexcept;
 
   bool enabled() const noexcept { return enabled_; }
 
@@ -59,6 +63,7 @@ class Trace {
   const int rank_;
   const bool enabled_;
   const std::size_t capacity_;
+  const Clock::time_point created_ = Clock::now();
   mutable std::mutex mutex_;
   std::deque<TraceRecord> records_;  // guarded by mutex_
   std::atomic<std::size_t> dropped_{0};

@@ -39,7 +39,7 @@ ParsedBlob parse(const std::vector<std::byte>& bytes) {
   ParsedBlob parsed{blob.at("rank"), blob.at("dropped"), {}};
   for (const json& r : blob.at("records")) {
     parsed.records.push_back(
-        {r.at(0), r.at(1), r.at(2), r.at(3), r.at(4), {r.at(5), r.at(6), r.at(7)}});
+        {r.at(0), r.at(1), r.at(2), r.at(3), r.at(4), {r.at(5), r.at(6), r.at(7), r.at(8)}});
   }
   return parsed;
 }
@@ -72,8 +72,8 @@ void write_metadata(EventFile& file, const char* kind, int pid, int tid, json ar
 }
 
 void write_record(EventFile& file, int pid, int tid, const TraceRecord& record) {
-  const auto& [key, slice, bytes] = record.arguments;
-  json arguments = json::object();
+  const auto& [key, slice, bytes, details] = record.arguments;
+  json arguments = details.empty() ? json::object() : json::parse(details);
   if (!key.empty()) arguments["key"] = key;
   if (slice >= 0) arguments["slice"] = slice;
   if (bytes >= 0) arguments["bytes"] = bytes;

@@ -62,7 +62,11 @@ void StallMonitor::on_start(Operation& operation) {
 }
 
 void StallMonitor::begin_wait() noexcept {
-  waits_.begin(Clock::now(), engine_.counters().step.load(std::memory_order_relaxed));
+  waits_.begin(Clock::now(), engine_.counters().steps());
+  try {
+    if (on_begin_wait_) on_begin_wait_();
+  } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): monitoring never fails a call
+  }
 }
 
 void StallMonitor::unwatch(Operation& operation) {

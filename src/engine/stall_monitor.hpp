@@ -55,6 +55,8 @@ class StallMonitor {
   /// it itself, because it waits for the other ranks before it has an operation.
   void begin_wait() noexcept;
   void end_wait() noexcept { waits_.end(Clock::now()); }
+  /// Makes begin_wait() call `listener`, whose errors it ignores.
+  void on_begin_wait(std::function<void()> listener) { on_begin_wait_ = std::move(listener); }
 
   Activity activity() const;
   const WaitHistory& waits() const noexcept { return waits_; }
@@ -111,6 +113,7 @@ class StallMonitor {
   std::vector<LastCall> heard_;  ///< of each rank's last message
   std::uint64_t calls_ = 0;
   WaitHistory waits_;
+  std::function<void()> on_begin_wait_;
 };
 
 }  // namespace tersum::runtime

@@ -405,7 +405,8 @@ void ExchangeRounds::on_slice_end(std::uint32_t slice, const Status& status) {
     if (hosts.is_nested())
       dense = dense * static_cast<std::uint64_t>(hosts.hosts() - 1) /
               static_cast<std::uint64_t>(hosts.ranks() - 1);
-    engine().counters().count_step(step_ + 1, sent - std::exchange(counted_bytes_, sent), dense);
+    engine().counters().count_exchange(step_ + 1, sent - std::exchange(counted_bytes_, sent),
+                                       dense);
   }
   for (std::size_t gradient : gradients) complete_if_ended(gradients_[gradient]);
   advance();

@@ -56,6 +56,7 @@ MetricsFile::MetricsFile(runtime::Engine& engine, const Config& config, int rank
       path_(std::filesystem::absolute(config.metrics) / file_name(config.job, rank)),
       labels_(label("tersum_job", config.job) + "," + label("rank", std::to_string(rank))),
       interval_(config.metrics_interval),
+      is_first_(rank == 0),
       timer_(std::make_shared<boost::asio::steady_timer>(engine.context())) {
   write_regularly();
 }
@@ -100,7 +101,20 @@ std::string MetricsFile::text() const {
   add("tersum_ranks", "Ranks that have not left the job.",
       one(engine_.options().hosts.size() - now.left.size()));
   add("tersum_failed", "1 if the job has lost a rank.", one(!now.failure.is_ok()));
-  add("tersum_step", "Training steps that are done.", one(counters.step.load()));
+  add("tersum_step", "Training steps that are done.", one(counters.steps()));
+  Series parts, waited, micro_batches;
+  if (const auto recent = StepLog::of_process().summary(kRecentSteps)) {
+    waited = one(recent->waited_seconds);
+    micro_batches = one(recent->traffic.micro_batches);
+    if (is_first_) {  // Only rank 0 has the times of all ranks.
+      parts["," + label("part", "compute")] = recent->breakdown.compute_seconds;
+      parts["," + label("part", "exposed_communication")] = recent->breakdown.exposed_seconds;
+      parts["," + label("part", "stragglers")] = recent->breakdown.straggler_seconds;
+    }
+  }
+  add("tersum_step_seconds", "The parts of the job's recent step time.", parts);
+  add("tersum_step_waited_seconds", "This rank's wait in a recent step.", waited);
+  add("tersum_step_micro_batches", "Backward passes in a recent step.", micro_batches);
   add("tersum_calls_total", "Calls and slices that have ended.", one(now.calls));
   add("tersum_failed_calls_total", "Those that have ended with an error, such as a timeout.",
       one(counters.failed_calls.load()));

@@ -30,6 +30,7 @@ class MetricsFile {
   const std::filesystem::path path_;
   const std::string labels_;
   const std::chrono::milliseconds interval_;
+  const bool is_first_;
   const std::shared_ptr<boost::asio::steady_timer> timer_;
   std::atomic<bool> is_storing_{false};
   bool has_complained_ = false;

@@ -10,6 +10,7 @@
 #include "src/engine/stall_monitor.hpp"
 #include "src/monitor/metrics.hpp"
 #include "src/monitor/report.hpp"
+#include "src/monitor/step_reports.hpp"
 #include "transport/base/network_interfaces.hpp"
 #include "transport/control/door.hpp"
 
@@ -193,6 +194,7 @@ void start(runtime::Engine& engine, const Config& config, const Placement& place
     monitor->listen(config, placement);
   }
   engine.add_group(monitor);
+  report_steps(engine, placement.rank);
 }
 
 }  // namespace tersum::monitor

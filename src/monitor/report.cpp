@@ -78,6 +78,20 @@ transport::LinkSpeed usual_link(runtime::Engine& engine, int rank) {
   return usual_speed(links);
 }
 
+/// Returns where the time of the job's recent steps has gone, or null if no front end reports it.
+Json step_time() {
+  const std::optional<StepSummary> recent = StepLog::of_process().summary(kRecentSteps);
+  if (!recent) return {};
+  const StepBreakdown& parts = recent->breakdown;
+  return {{"bottleneck", to_string(bottleneck_of(parts))},
+          {"seconds", parts.seconds()},
+          {"compute_seconds", parts.compute_seconds},
+          {"exposed_communication_seconds", parts.exposed_seconds},
+          {"straggler_seconds", parts.straggler_seconds},
+          {"micro_batches", recent->traffic.micro_batches},
+          {"sent_micro_batches", recent->traffic.sent_micro_batches}};
+}
+
 /// What the reports of all ranks say together.
 class Summary {
  public:
@@ -95,7 +109,9 @@ class Summary {
     }
     recent_.waits[rank] = report.at("recent_waits").get<std::vector<double>>();
     usual_links_.push_back(speed_in(report.at("usual_link")));
-    for (const char* name : {"late", "heard", "recent_waits", "usual_link"}) report.erase(name);
+    if (rank == 0) step_time_ = report.value("step_time", Json());
+    for (const char* name : {"late", "heard", "recent_waits", "usual_link", "step_time"})
+      report.erase(name);
     if (const Json& call = report.at("call"); !call.is_null())
       longest_call_ = std::max(longest_call_, call.at("seconds").get<double>());
     if (const Json& link = report.at("slowest_link"); !link.is_null()) {
@@ -157,6 +173,7 @@ class Summary {
     return {
         {"slow_now", slow_now}, {"recent", recent}, {"slowest_rank", rank}, {"slowest_link", link}};
   }
+  const Json& step_time() const { return step_time_; }
   Json bytes() const {
     return {{"sent", step_bytes_}, {"dense", dense_bytes_}, {"saved", dense_bytes_ - step_bytes_}};
   }
@@ -165,6 +182,7 @@ class Summary {
   std::map<int, std::string> late_;
   std::map<int, std::map<double, std::string>> heard_;  // calls, by their age
   RecentWaits recent_;
+  Json step_time_;
   double longest_call_ = 0;
   std::vector<transport::LinkSpeed> usual_links_;
   std::multimap<std::pair<double, double>, Json> links_;
@@ -190,7 +208,7 @@ std::string rank_report(runtime::Engine& engine, int rank, Periods periods,
        {"state", now.failure.is_ok() ? state : "failed"},
        {"host", boost::asio::ip::host_name()},
        {"pid", ::getpid()},
-       {"step", counters.step.load()},
+       {"step", counters.steps()},
        {"call", call_facts(now.call, "seconds")},
        {"last_call", call_facts(now.last_call, "seconds_ago")},
        {"waits_for", now.awaited},
@@ -201,6 +219,7 @@ std::string rank_report(runtime::Engine& engine, int rank, Periods periods,
        {"slowest_link", slowest_link(engine.transport(), rank, size)},
        {"failure", now.failure.is_ok() ? Json() : Json(now.failure.to_string())},
        {"recent_waits", engine.stalls().waits().seconds_in(periods, runtime::Clock::now())},
+       {"step_time", rank == 0 ? step_time() : Json()},
        {"usual_link", json_of(usual_link(engine, rank))},
        {"late", late},
        {"heard", heard}});
@@ -225,6 +244,7 @@ std::string job_report(const std::string& job, const std::vector<std::string>& r
   }
   Json all = {{"job", job}, {"size", reports.size()}, {"stuck", summary.stuck(ranks)}};
   all.update(summary.slowness());
+  all["step_time"] = summary.step_time();
   all["bytes"] = summary.bytes();
   all["ranks"] = std::move(ranks);
   return text_of(all);

@@ -10,6 +10,9 @@
 
 namespace tersum::monitor {
 
+/// The metrics and tersum-status show means over so many optimizer steps.
+constexpr std::size_t kRecentSteps = 12;
+
 /// How long ago the bounds of the job's last steps were, the oldest first.
 using Periods = std::span<const runtime::Clock::duration>;
 

@@ -256,12 +256,26 @@ void print_slowness(const Json& job) {
   }
 }
 
+void print_step_time(const Json& step) {
+  const auto time = [&](const char* name) {
+    const double seconds = step.at(name);
+    return seconds < 1 ? decimal(1e3 * seconds, "ms") : decimal(seconds, "s");
+  };
+  print("step time: {}, {}; compute {}, exposed communication {}, stragglers {}\n", time("seconds"),
+        printable(step.at("bottleneck")), time("compute_seconds"),
+        time("exposed_communication_seconds"), time("straggler_seconds"));
+  if (const double count = step.at("micro_batches"); count > 1)
+    print("micro-batches: {:.3g} per step, of which {:.3g} are sent\n", count,
+          step.at("sent_micro_batches").get<double>());
+}
+
 void print_summary(const Json& job) {
   for (const Json& stuck : job.at("stuck")) {
     const Json& last = stuck.at("last_call");
     print("STUCK: rank {} {}; {}\n", stuck.at("rank").get<int>(), printable(stuck.at("reason")),
           last.is_null() ? "no call of it is known" : "its last call is " + printable(last));
   }
+  if (const Json step = job.value("step_time", Json()); !step.is_null()) print_step_time(step);
   if (job.at("stuck").empty()) print_slowness(job);
   if (const Json& link = job.at("slowest_link"); !link.is_null()) {
     const double rate = link.at("bytes_per_second");
