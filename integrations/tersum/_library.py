@@ -236,6 +236,8 @@ _FUNCTIONS = """
     work_done              pointer pointer
     work_wait              pointer int64 pointer
     work_stage             pointer pointer
+    work_then              pointer pointer pointer
+    finish_callbacks       int64
     work_free              pointer
     exchange_create        pointer pointer size pointer pointer
     exchange_submit        pointer size pointer pointer pointer
@@ -323,6 +325,9 @@ _FUNCTIONS = """
     rdma_was_used          pointer
     sizes_of               pointer pointer
     link_use               pointer pointer
+    step_count
+    step_report            pointer
+    step_summarise         size pointer
     has_nvlink             int int pointer
     share_room             pointer int uint64 pointer
     share_create           size pointer pointer

@@ -14,9 +14,12 @@ import os
 import select
 import stat
 import sys
+import textwrap
 import warnings
+from collections.abc import Iterable
 from typing import Any
 
+_WIDTH = 120
 _WAIT_MS = 1000  # A pipe that stays full for so long has no reader.
 
 
@@ -70,6 +73,24 @@ def write(text: str) -> None:
         with contextlib.suppress(Exception):
             if stream is None or _write_to(stream, text):
                 return
+
+
+def write_message(lines: Iterable[str], unbroken: str) -> None:
+    """Writes a message whose lines begin with "tersum: ". All but the first are indented.
+
+    unbroken: A line with this text is never wrapped, so that users can copy it.
+    """
+    wrapped: list[str] = []
+    for line in lines:
+        wrapped += textwrap.wrap(
+            line,
+            sys.maxsize if unbroken in line else _WIDTH,
+            initial_indent="tersum:   " if wrapped else "tersum: ",
+            subsequent_indent="tersum:     ",
+            break_long_words=False,
+            break_on_hyphens=False,
+        )
+    write("\n".join(wrapped))
 
 
 _write_once = functools.cache(write)

@@ -364,6 +364,28 @@ def _after_closure(_: Function, listeners: Listeners) -> Function:
     return hook
 
 
+class _CompiledUpdates:
+    """Notes that an optimizer's step has run inside a compiled graph, where no listener can."""
+
+    is_pending = False
+
+
+compiled_updates = _CompiledUpdates()
+
+
+def _after_update(_: Function, listeners: Listeners) -> Function:
+    """Returns a step post-hook that calls listener(optimizer), and that adds no graph break."""
+
+    def hook(optimizer: Any, *_: Any) -> None:
+        """Calls the listeners, or only sets a flag while torch.compile() traces it."""
+        if torch.compiler.is_dynamo_compiling():
+            compiled_updates.is_pending = True
+        else:
+            _call_all(listeners, optimizer)
+
+    return hook
+
+
 def _after_own_load(original: Function, listeners: Listeners) -> Function:
     """Wraps __setstate__(), to see a load_state_dict() that skips PyTorch's, as bitsandbytes'."""
 
@@ -414,6 +436,10 @@ REWRITES = [
     Patch("torch.amp", "GradScaler.unscale_", _enclosing),
     Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.unscale_", _enclosing),
 ]
+
+# The step meter uses the first, BACKWARD, AFTER_BACKWARD and BEFORE_STEP.
+UPDATED = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _after_update)
+PROFILER_STOP = Patch("torch.autograd.profiler", "profile.__exit__", _before)
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")

@@ -68,7 +68,7 @@ def test_a_new_module_needs_a_layer(copy):
 
 def test_a_removed_module_leaves_the_table(copy):
     (copy / python_layers.PACKAGE / "torchft.py").unlink()
-    assert plant(copy, "_waits.py", "") == [
+    assert plant(copy, "_units.py", "") == [
         "the table of layers has tersum.torchft, which does not exist"
     ]
 

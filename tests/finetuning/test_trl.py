@@ -34,7 +34,7 @@ def test_a_trainer_keeps_its_bits_without_loss_and_sends_little_with_lean(tmp_pa
     assert_learns_alike(lean, plain, steps=1 if method == "grpo" else 4)  # it samples its data
     assert step_bytes(lean) < step_bytes(plain) / 5
     assert ("for 2 models" in lean.output) == (method in ("dpo", "grpo"))
-    assert "tersum:   not counted: " not in lean.output
+    assert " not counted: " not in lean.output
 
 
 @pytest.mark.parametrize("shard", ["fsdp2", "zero3"])

@@ -9,7 +9,7 @@ import types
 from pathlib import Path
 
 import pytest
-from launching import launch, reported_bytes, results_in
+from launching import count_summaries, launch, results_in, step_bytes
 from places import PROGRAMS
 from ports import free_port
 from rank_processes import run_ranks
@@ -37,11 +37,11 @@ def test_an_unchanged_program(tmp_path, name):
 
     small = run(compressor=SMALL)
     assert len(set(small.hashes)) == 1
-    assert small.output.count("tersum: takes over") == small.output.count("rank 0 sent") == 1
+    assert small.output.count("tersum: takes over") == count_summaries(small.output) == 1
     dense_steps = gloo.link - run("--steps", 2, plain=True).link
     small_steps = small.link - run("--steps", 2, compressor=SMALL).link
     assert small_steps <= dense_steps / 6
-    assert reported_bytes(small.output) * 6 / 8 == pytest.approx(small_steps, rel=0.05)
+    assert 6 * step_bytes(small.output)[0] == pytest.approx(small_steps, rel=0.05)
 
     assert run("--save", compressor=SMALL).hashes == small.hashes
     resumed = run("--resume", compressor=SMALL)
@@ -73,7 +73,7 @@ def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
     whole = run("--save")
     assert f"with sync {DILOCO}" in whole.output
-    assert reported_bytes(whole.output) < 18e6  # five times the model
+    assert step_bytes(whole.output)[0] < 2e6  # about half of the model
     assert run("--resume").hashes == whole.hashes
 
 

@@ -2,11 +2,10 @@
 
 import functools
 import json
-import re
 from pathlib import Path
 
 import pytest
-from launching import launch
+from launching import launch, step_bytes
 
 PROGRAMS = Path(__file__).parent / "programs"
 SHARDED = "fsdp2", "fsdp1", "zero2", "zero3"
@@ -28,7 +27,8 @@ def test_an_unchanged_program_keeps_its_bits_and_resumes(tmp_path, framework, sh
     run = functools.partial(run, compressor=lossless, torch_weights="delta")
     delta = run("--save")
     assert delta.hashes == plain.hashes
-    assert float(re.search(r"in place of .* \(([\d.]+) %\)", delta.output)[1]) < 95
+    sent, dense = step_bytes(delta.output)
+    assert sent < 0.95 * dense
     if shard in ("fsdp2", "zero3"):
         assert run("--resume").hashes == plain.hashes
 

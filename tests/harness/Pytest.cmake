@@ -149,7 +149,7 @@ function(add_cpu_pytest_suites)
   take_pytest_files(only_for_gpus ${tests}/simgpu ${tests}/torch/gpu)
   # Importing PyTorch takes seconds, so CI has a few large suites. They are of similar length, and two run at a time.
   set(torch ${tests}/torch)
-  tersum_pytest(torch.auto ${torch}/auto ${torch}/launcher ${torch}/trial ${torch}/differential ${tests}/check)
+  tersum_pytest(torch.auto ${torch}/auto ${torch}/launcher ${torch}/trial ${torch}/summary ${torch}/differential ${tests}/check)
   tersum_pytest(torch.layers ${torch}/gradients ${torch}/sharding ${torch}/weights ${torch}/attach ${torch}/groups
     ${torch}/private_names)
   remaining_pytest_folders(folders)

@@ -17,6 +17,8 @@ from linked_hosts import link_bytes, run_on_hosts
 from places import PROGRAMS
 from rank_processes import run_ranks
 
+_UNITS = {"kB": 1e3, "MB": 1e6, "GB": 1e9}
+
 
 class Result(NamedTuple):
     hashes: list  # of each rank's weights
@@ -119,7 +121,11 @@ def launch(
     return Result([result["hash"] for result in results], results[0], output, links[0])
 
 
-def reported_bytes(output):
-    """What the launcher's last line says that rank 0's host has sent."""
-    amount, unit = re.search(r"(?:rank 0|this host) sent (\S+) (\w+)", output).groups()
-    return float(amount) * {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]
+def step_bytes(output):
+    """Returns the bytes per step in a job's last summary: those sent, and those without Tersum."""
+    found = re.findall(r" sends (\S+) (\w+) per step instead of (\S+) (\w+)", output)[-1]
+    return float(found[0]) * _UNITS[found[1]], float(found[2]) * _UNITS[found[3]]
+
+
+def count_summaries(output):
+    return output.count("tersum:   step time ")

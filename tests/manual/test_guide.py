@@ -45,8 +45,10 @@ def check_ddp(output):
 def check_the_trainer(output):
     """It has run twice, the second time from its checkpoint."""
     assert len(re.findall(r"tersum: takes over FSDP.* with preset:lean", output)) == 2, output
-    shares = re.findall(r"in place of .* \(([\d.]+) %\)", output)
-    assert len(shares) == 2 and all(float(share) < 90 for share in shares), output
+    sizes = re.findall(r"sends (\S+) (\w)B per step instead of (\S+) (\w)B", output)
+    assert len(sizes) == 2, output
+    for sent, unit, dense, dense_unit in sizes:
+        assert float(sent) * (1 if unit == dense_unit else 1e-3) < 0.9 * float(dense), output
     assert output.count("# step 6:") == 2 * output.count("# step 4:") == 4
     weights = re.findall(r"# weights: ([0-9a-f]{16})", output)
     assert len(weights) == 4 and sorted(weights[:2]) == sorted(weights[2:]), output

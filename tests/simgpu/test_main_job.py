@@ -4,7 +4,7 @@ import functools
 import importlib.util
 
 import pytest
-from launching import launch, reported_bytes
+from launching import launch, step_bytes
 from places import PROGRAMS
 from rank_processes import preload
 
@@ -54,9 +54,10 @@ def test_it_learns_with_few_bytes_and_launches_and_resumes(tmp_path, device, lay
     # bf16 weights at least once, and scatters their gradients.
     element_bytes = 4 * ours["steps"] if kind == "ddp" else 2 * ours["passes"]
     ring = 2 * 3 / 4 * element_bytes * ours["size"]
-    print(f"{reported_bytes(whole.output) / ring:.3f} of a ring's bytes")
+    sent = ours["steps"] * step_bytes(whole.output)[0]
+    print(f"{sent / ring:.3f} of a ring's bytes")
     print(f"{ours['launches']} launches in a step, and {plain['launches']} without Tersum")
-    assert 0 < reported_bytes(whole.output) <= ring / 5
+    assert 0 < sent <= ring / 5
     assert plain["launches"] > 0
     assert ours["launches"] - plain["launches"] <= MAX_ADDED_LAUNCHES[kind]
 
@@ -74,9 +75,9 @@ def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_p
     first, middle, last = ours.first["losses"]
     assert first == plain["losses"][0] and first > middle > last
     assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
-    # The first pass sends a host's half of the bf16 weights. A ring sends 3/4 of them in each pass.
+    # A ring sends 3/4 of the bf16 weights in each of a step's two passes.
     size = ours.first["size"]
-    assert 0 < reported_bytes(ours.output) - size <= ours.first["passes"] * 3 / 4 * 2 * size / 5
+    assert 0 < step_bytes(ours.output)[0] <= 2 * 3 / 4 * 2 * size / 5
 
 
 @pytest.mark.long
@@ -102,8 +103,8 @@ def test_so_it_does_on_small_cards_that_it_fills(tmp_path, device, kind, mib):
     assert first == plain["losses"][0] and first > middle > last
     assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))
     require_resume(kind, whole, resumed)
-    # Each takeover first sends a host's half of the bf16 weights. FSDP2's scoring is one of them.
+    # FSDP2's scoring is a takeover of its own.
     size, takeovers = whole.first["size"], whole.output.count("tersum: takes over")
     assert takeovers == (2 if kind == "fsdp2" else 1)
     ring = whole.first["passes"] * 2 * 3 / 4 * 2 * size
-    assert 0 < reported_bytes(whole.output) - takeovers * size <= ring / 5
+    assert 0 < whole.first["steps"] * step_bytes(whole.output)[0] <= ring / 5

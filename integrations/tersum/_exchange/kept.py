@@ -12,8 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from .. import _profiler
 from .._arrays import Array, view
-from .._communicator import LEGACY_STREAM, Communicator
+from .._communicator import _ELEMENT_BYTES, LEGACY_STREAM, Communicator
 from .._library import (
     OPERATORS,
     ExchangeOptions,
@@ -201,6 +202,8 @@ class KeptExchange(MarkedExchange):
         call("exchange_submit_bucket", self._handle, *arguments)
         work = Work(handle, None, list(bucket.values()))
         self._submitting = None
+        sizes = (data.count * _ELEMENT_BYTES[data.dtype] for data in bucket.values())
+        _profiler.show(work, "gradient_exchange", lambda: sum(sizes))
         return work
 
     def skip_rest(self) -> None:

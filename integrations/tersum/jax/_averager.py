@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
+import weakref
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from .._exchange.kept import KeptExchange
 from .._exchange.replicas import WAIVER, compare, table_of
 from .._library import InvalidArgument
 from .._settings import variable
+from .._steps import Job, counts_of, meter
 from .._xla.buffers import Buffer
 from . import _job
 from ._exchange import Choice, Exchange
@@ -144,13 +146,29 @@ class Averager:
     def finish(self, gradients: Sequence[Buffer]) -> int:
         """Overwrites all gradients by their averages, and returns the step's stamp. It blocks."""
         with self._in_step() as exchange:
-            exchange.finish(gradients)
+            if not self._counters["steps"]:
+                self._measure(exchange.world.rank)
+            with meter.waiting():
+                exchange.finish(gradients)
             stamp, size = self._committed_stamp, exchange.world.size
             self._provisional_stamp = _next_stamp(stamp, exchange.hash_of(gradients, stamp))
             _job.open_step.clear()
             self._counters["steps"] += 1
             self._counters["dense_bytes"] += 2 * (size - 1) * byte_count(exchange.leaves) // size
+            meter.count_passes(1)
+            meter.note_update(id(self))
             return self._provisional_stamp
+
+    def _measure(self, rank: int) -> None:
+        """Lets the step meter follow this object for as long as it lives."""
+        reference = weakref.ref(self)
+
+        def counts() -> dict[str, float] | None:
+            own = reference()
+            return own and counts_of(own.statistics())
+
+        compressor = self.choice.compressor or variable("TERSUM_COMPRESSOR") or "none"
+        weakref.finalize(self, meter.follow(counts, Job("jax", "JAX", compressor), rank))
 
     def must_check(self, leaves: Sequence[Leaf], stamp: int) -> bool:
         """Returns whether the first step was kept, and the replicas are yet to be compared."""

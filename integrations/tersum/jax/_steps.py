@@ -7,6 +7,7 @@ import itertools
 import weakref
 from collections.abc import Sequence
 
+from .._steps import meter
 from .._xla.buffers import Buffer
 from .._xla.private import Arrays
 from . import _job
@@ -80,7 +81,8 @@ class Step:
         # The garbage collector may have left another handle's Averager on only some ranks.
         is_other, is_due = owner is not self.handle.averager, owner.must_check(self.leaves, stamp)
         votes = on_device, is_other, is_due, not owner.is_loaded
-        on_device, is_other, is_due, is_unloaded = _job.agree(_job.world(), lines, votes)
+        with meter.waiting():
+            on_device, is_other, is_due, is_unloaded = _job.agree(_job.world(), lines, votes)
         if is_other:
             self.handle.averager = owner
         averager = self.handle.averager

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn import Module
 
 from .. import _settings, _unused
-from . import _agreement, _registry
+from . import _agreement, _measure, _registry
 from ._agreement import Setting
 from ._compiler import hide_package
 from ._frameworks import (
@@ -139,7 +139,9 @@ def gather_weights(model: Any, weights: str) -> untrained.Gatherer:
     """
     untrained.release(model)
     source = framework_of(model).load("gradients").gather_weights(model, weights)
-    return untrained.Gatherer(model, source, weights)
+    gatherer = untrained.Gatherer(model, source, weights)
+    gatherer.stop_measuring = _measure.follow_gathers(model, source, weights)
+    return gatherer
 
 
 def _names_for_rules(model: Any, choice: Choice) -> dict[str, list[str]]:
@@ -307,6 +309,7 @@ def _compress_model(model: Any, request: Request) -> Reducer:
     _reducers[model], _registry.reducers[reducer] = reducer, is_default
     _ever_compressed.add(untrained.module_of(model))
     listener.start(request._replace(optimizers=optimizers), muon)
+    listener.at_close.callback(_measure.follow_source(model, source, request))
     hide_package()
     return reducer
 

@@ -14,6 +14,7 @@ from .. import _devices, _torch_private
 from .._communicator import _DELTA_PLACES
 from .._exchange.sizes import host_id
 from .._library import get
+from .._steps import counts_of
 from . import _groups
 from ._errors import translated
 
@@ -50,20 +51,6 @@ class Spread(NamedTuple):
 def all_reduce_bytes(size: int, ranks: int) -> float:
     """Returns the bytes that each rank sends in a ring all-reduce of `size` bytes."""
     return 2 * size * (ranks - 1) / ranks
-
-
-def amount(size: float) -> str:
-    """Formats a number of bytes in kB, MB or GB."""
-    for unit, name in (1e9, "GB"), (1e6, "MB"):
-        if size >= unit:
-            return f"{size / unit:.1f} {name}"
-    return f"{size / 1e3:.1f} kB"
-
-
-def duration(seconds: float) -> str:
-    """Formats a time in s or ms."""
-    value, unit = (seconds, "s") if seconds >= 1 else (1e3 * seconds, "ms")
-    return f"{value:.{0 if value >= 10 else 1}f} {unit}"
 
 
 def _own_host() -> str:
@@ -214,3 +201,11 @@ class Counters:
         total._sums = dict(self._sums)
         total.count_ended(live)
         return {"steps": steps, **{name: round(value) for name, value in total._sums.items()}}
+
+    def for_meter(self, steps: int, live: Iterable[_Exchange]) -> dict[str, float]:
+        """Returns the totals that the step meter needs. The arguments are those of read()."""
+        weights = {
+            "link_weight_bytes": self.link_weight_bytes + self.link_coded_weight_bytes,
+            "link_dense_weight_bytes": self.link_dense_weight_bytes,
+        }
+        return counts_of({**self.read(steps, live), **weights})

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import torch.distributed as dist
 
-from .. import _waits
+from .. import _steps
 from .._library import Error, InvalidArgument, PeerLost, Timeout
 from . import _recorder, _timeouts
 
@@ -59,13 +59,13 @@ def translated() -> Iterator[None]:
 def as_in_pytorch(function: _Function) -> _Function:
     """Decorates a function so that it raises a DistBackendError in place of a tersum.Error.
 
-    The time spent in the function is added to this process's total time of waiting for peers.
+    The time spent in the function counts as a wait for communication.
     """
 
     @functools.wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
         """Calls the function, converts its Tersum errors, and counts its time as waiting."""
-        with translated(), _waits.counted():
+        with translated(), _steps.waiting():
             return function(*arguments, **keywords)
 
     return cast(_Function, call)

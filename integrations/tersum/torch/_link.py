@@ -186,9 +186,3 @@ def driver_of(port: str) -> str:
         return (_RDMA_DEVICES / port.rpartition(":")[0] / "device/driver").readlink().name
     except OSError:
         return ""
-
-
-def rate_in_words(bytes_per_second: float) -> str:
-    """Formats a bandwidth in Gbit/s or Mbit/s."""
-    megabits = 8e-6 * bytes_per_second
-    return f"{megabits / 1e3:.3g} Gbit/s" if megabits >= 999.5 else f"{megabits:.3g} Mbit/s"

@@ -88,7 +88,7 @@ def trains_in_stages(rank, count):
 @pytest.mark.parametrize("count", [6, 12])
 def test_a_first_stage_with_few_gradients_gives_no_advice_against_tersum(count):
     said = run(trains_in_stages, count, auto=LEAN, environment={"TERSUM_COMPRESSOR": LEAN}).said
-    assert len(re.findall(LOSSY, said)) == 2 and "saves under 5 %" not in said
+    assert len(re.findall(LOSSY, said)) == 2 and "may not pay off" not in said
 
 
 def prepared(version, *nets):
@@ -133,7 +133,8 @@ def distils(rank, version, is_frozen, saves_at):
 @pytest.mark.parametrize("version", [2, 1])
 def test_a_prepared_teacher_keeps_delta_and_is_not_called_lossy(version, is_frozen, saves_at):
     results, said = run(distils, version, is_frozen, saves_at, auto=LEAN)
-    assert re.findall(LOSSY, said) == ["Net"] and "after 10 steps" in said and max(results) < 10_000
+    assert re.findall(LOSSY, said) == ["Net"] and "tersum: 10 steps" in said
+    assert max(results) < 10_000
     assert said.count("takes over") == 2 and LEFT not in said and "resumes" not in said
 
 

@@ -20,7 +20,7 @@ from unchanged import LEAN, LEFT, Net, batch, run, wrapped
 pytestmark = pytest.mark.long
 
 NUMBERS = {f"tersum/{name}" for name in ("compressed", "sent_bytes", "dense_bytes")}
-NUMBERS.add("tersum/waited_seconds")
+NUMBERS |= {f"tersum/{name}_seconds" for name in ("waited", "compute", "exposed", "straggler")}
 NOISE = {"tersum/noise_worst", "tersum/noise_median"}
 SPEC, RULE = "tersum/spec", "*.up.weight=fp16"
 SIZE = 4 * sum(parameter.numel() for parameter in Net().parameters())
@@ -45,6 +45,7 @@ def assert_figures(series, steps, dense=None):
     assert all(list(series[name]) == steps for name in NUMBERS)
     for step in steps:
         assert series["tersum/compressed"][step] == 1 and series["tersum/waited_seconds"][step] > 0
+        assert series["tersum/compute_seconds"][step] > 0
         assert 0 < series["tersum/sent_bytes"][step] < 0.9 * series["tersum/dense_bytes"][step]
         assert dense is None or series["tersum/dense_bytes"][step] == dense
 

@@ -179,9 +179,10 @@ def sends_in_many_ways(rank):
 
 @pytest.mark.long
 def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
-    (sent, _), said = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts)
+    verbose = {"TERSUM_LOG": "info"}  # It adds the totals.
+    (sent, _), said = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts, environment=verbose)
     announced = re.findall(rf"{TAKEN} (?:the weights of )?\w+ of (\w+)", said)
-    left_out = said.partition("tersum:   not counted: ")[2]
+    left_out = said.partition(" not counted: ")[2]
     assert announced == ["Net", "Inner", "Engine"]
     assert "FSDPOnce (it has gathered its weights only once)" in left_out
     assert "of Replicated (Tersum has seen no training step of it)" in left_out
@@ -195,6 +196,7 @@ def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
 
     # Beside the steps and the trials, the wrappers have broadcast or summoned some weights.
     whole = 4 * sum(one.numel() for one in Net().parameters())
-    counted, by_kernel = size("in place of"), sum(map(sent.get, announced)) - size("for the trial,")
+    trials = 1e6 * sum(map(float, re.findall(r"measured with (\S+) MB", said)))
+    counted, by_kernel = size(r"instead of \S+ \w+ \("), sum(map(sent.get, announced)) - trials
     assert counted < by_kernel < counted + 2.1 * whole + 0.05 * sum(sent.values())
     assert min(sent.values()) > whole / 3

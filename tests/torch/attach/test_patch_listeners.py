@@ -9,9 +9,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from rank_processes import run_ranks
-from tersum import _patches, _unused, _waits
+from tersum import _patches, _unused
 from tersum.torch._attach.boundary import Boundary
-from tersum.torch._errors import as_in_pytorch
 
 
 def subtract(a, b=0):
@@ -188,14 +187,3 @@ def test_the_warning_follows_a_step_unless_the_program_has_failed_or_is_launched
     for is_launched in False, True:
         warned = run_ranks(step_without_compression, is_launched, backend="gloo")
         assert warned == [[False, not is_launched], [False, False]]
-
-
-def test_waits_add_up_also_if_they_fail_and_nested_ones_count_once(monkeypatch):
-    clock = iter([10, 11, 13, 17, 20, 22])
-    monkeypatch.setattr(_waits, "time", types.SimpleNamespace(perf_counter=clock.__next__))
-    monkeypatch.setattr(_waits, "seconds", 100)
-    with _waits.counted(), _waits.counted():
-        pass
-    with pytest.raises(KeyError):
-        as_in_pytorch({}.popitem)()
-    assert _waits.seconds == 100 + 7 + 2

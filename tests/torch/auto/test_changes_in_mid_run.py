@@ -9,6 +9,7 @@ import weakref
 import pytest
 import torch
 import torch.distributed as dist
+from launching import step_bytes
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.checkpoint import checkpoint
@@ -166,7 +167,7 @@ def replaces_a_collective(rank):
 )
 def test_a_late_collective_of_the_programs_own_gets_a_line(variables, words):
     said = same(replaces_a_collective, auto="none", environment=variables)
-    assert said.count(TAKEN) == said.count(words) == said.count("tersum:   not counted") == 1
+    assert said.count(TAKEN) == said.count(words) == said.count(" not counted: ") == 1
 
 
 def own_hook(state, bucket):
@@ -266,8 +267,7 @@ def test_the_figures_are_those_of_a_whole_host_whichever_has_rank_0():
     size = 4 * sum(one.numel() for one in Net().parameters())
     for hosts in "abb", "aab":
         said = run(trains_ddp, auto=LEAN, hosts=hosts).said
-        sent, ring = re.search(r" sent (\S+) kB in place of (\S+) MB", said).groups()
+        sent, ring = step_bytes(said)
         assert float(re.search(r"(\S+) bits each", said)[1]) == pytest.approx(4.3, abs=0.15)
-        assert float(sent) == pytest.approx(4 * size * 4.5 / 32 / 1e3, rel=0.1)
-        assert float(ring) == pytest.approx(4 * size * 4 / 3 / 1e6, abs=0.05)
-        assert ("this host sent" in said) == (hosts == "aab")
+        assert sent == pytest.approx(size * 4.5 / 32, rel=0.1)
+        assert ring == pytest.approx(size * 4 / 3, rel=0.01)

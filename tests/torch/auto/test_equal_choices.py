@@ -74,7 +74,7 @@ def rewrites_its_weights(rank, has_random_bits):
 @pytest.mark.parametrize("has_random_bits", [True, False])
 def test_one_line_says_if_the_steps_show_that_delta_saves_nothing(has_random_bits):
     said = run(rewrites_its_weights, has_random_bits, auto=LEAN).said
-    assert "after 10 steps" in said and said.count("delta saves nothing") == has_random_bits
+    assert "tersum: 10 steps" in said and ("delta saves nothing" in said) == has_random_bits
 
 
 RESIDUALS = "preset:small"  # Without state, an optimizer's checkpoint names no compressor.

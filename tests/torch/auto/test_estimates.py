@@ -6,13 +6,13 @@ import types
 import pytest
 import torch
 from tersum._exchange.sizes import Load, sizes_of
+from tersum._units import amount
 from tersum.torch._attach.estimates import choices, memory
 from tersum.torch._attach.estimates.choices import ONLY_WEIGHTS, PLAIN, Choices, Facts
 from tersum.torch._attach.estimates.plans import Findings
 from tersum.torch._attach.lines import reasons
 from tersum.torch._attach.sizes import GradientSizes, Part, WeightSizes
 from tersum.torch._budget import USUAL, Budget
-from tersum.torch._counters import amount
 from tersum.torch._trial import CHANGED, GATHER, REDUCE, UNCHANGED, Result
 
 LEAN, EF, M = "preset:lean", "topk:ratio=0.1+ef", 1 << 20

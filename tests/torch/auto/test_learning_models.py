@@ -47,7 +47,7 @@ def test_a_teacher_without_no_grad_is_lossy_only_once_its_gradients_travel(
     lossy = re.findall(rf"takes over .*(Net|Teacher) with {LEAN}", said)
     assert lossy == ["Net", "Teacher"][: 1 + (learns_from < steps)]
     assert re.findall("takes over the weights of .*(Net|Teacher) with delta", said) == ["Teacher"]
-    assert said.count("after 10 steps") == (steps > 10)
+    assert said.count("tersum: 10 steps") == (steps >= 10)
 
 
 class Probe(nn.Module):

@@ -22,11 +22,12 @@ def trains(rank, kind, steps=11):
 
 
 @pytest.mark.ci
-def test_a_usual_job_has_ten_lines_at_most_and_forecasts_nothing():
+def test_a_usual_job_has_a_start_message_and_two_summaries():
     said = run(trains, "fsdp2", auto=LEAN, hosts="aabb").said
-    assert len(re.findall("^tersum:", said, re.M)) <= 10
-    assert "after 10 steps" in said and "expects" not in said and "exchange" not in said
-    assert "this host sent" in said and "To turn Tersum off, unset TERSUM_AUTO" in said
+    assert len(re.findall("^tersum:", said, re.M)) <= 16
+    heading = r"tersum: (\d+) steps with preset:lean, FSDP2 on 2 hosts x 2 CPU ranks, link at "
+    assert re.findall(heading, said) == ["10", "11"]
+    assert "each host sends" in said and "To turn Tersum off, unset TERSUM_AUTO" in said
 
 
 def test_the_estimate_that_decides_is_printed_for_those_who_ask():
@@ -39,11 +40,12 @@ def prefers_weights_alone(rank):
     choices.best_of = lambda *_: choices.ONLY_WEIGHTS
 
 
-@pytest.mark.parametrize(("kind", "whose"), [("fsdp1", "its weights'"), ("fsdp2", "its")])
-def test_weights_alone_get_their_line_after_ten_steps(kind, whose):
+@pytest.mark.parametrize("kind", ["fsdp1", "fsdp2"])
+def test_weights_alone_get_their_summary(kind):
     said = run(trains, kind, auto=LEAN, before=prefers_weights_alone).said
     assert "takes over only the weights" in said
-    assert re.search(rf"after 10 steps: .* Without Tersum {whose} bytes alone would take", said)
+    assert "tersum: 10 steps with uncompressed gradients" in said
+    assert ("not counted: the gradients of" in said) == (kind == "fsdp1")
 
 
 def trains_a_part(rank):

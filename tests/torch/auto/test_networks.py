@@ -1,20 +1,18 @@
 """TERSUM_AUTO on hosts with real networks: which one it takes, and what its lines say of them."""
 
-import importlib
 import multiprocessing.util
 import os
 import re
-import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from launching import step_bytes
 from linked_hosts import FIRST_HOST, linked_hosts
 from rank_processes import run_ranks
 from torch.distributed import fsdp
-from unchanged import LEAN, LEFT, TAKEN, Net, run, train, wrapped
+from unchanged import LEAN, LEFT, TAKEN, run, wrapped
 
 pytestmark = pytest.mark.long
 
@@ -105,53 +103,16 @@ def test_a_backend_with_a_faster_way_keeps_the_job(variables, before):
 
 @pytest.mark.ci(only=["ab-0"])
 @pytest.mark.parametrize(("hosts", "checkpoints"), [("ab", 0), ("aabb", 10)])
-def test_the_last_lines_add_up_to_the_kernels_counter(hosts, checkpoints):
-    outcome = run(job, "fsdp2", 4, checkpoints, auto=LEAN, hosts=hosts, start=two_networks(2, 20))
-    pattern = f"sent # over {FAST}: # for the steps, # for the trial, and # for all else"
-    total, *parts = numbers(pattern, outcome.said)
-    assert total == pytest.approx(outcome.results[0][FAST], rel=0.05)
-    assert sum(parts) == pytest.approx(total, rel=0.05)
-    ring = (len(hosts) - 1) / len(hosts) * 4 * sum(one.numel() for one in Net().parameters())
-    assert parts[2] == pytest.approx(checkpoints * ring, rel=0.3, abs=parts[0] / 2)
-    assert ("all else outweighs the steps" in outcome.said) == bool(checkpoints)
-    assert "DDP" not in outcome.said and "checkpoints" not in outcome.said
-    lines = [line for line in outcome.said.splitlines() if line.startswith("tersum:")]
-    assert all(len(line) <= 120 for line in lines if "to repeat this run" not in line)
-
-
-def eleven_steps(rank, passes):
-    """Returns the seconds that the trial has measured for a byte of the backend's ring."""
-    trial, results = importlib.import_module("tersum.torch._trial"), []
-    run_trial = trial.run
-    trial.run = lambda *arguments: results.append(run_trial(*arguments)) or results[-1]
-    job(rank, "ddp", 11, 0, passes)
-    return results[-1].ring_seconds[trial.REDUCE]
-
-
-@pytest.mark.parametrize("passes", [1, 3])
-def test_after_ten_steps_it_gives_the_time_of_all_their_bytes(passes):
-    """A ring of two ranks sends each gradient once. Load can only make the trial's time longer."""
-    (seconds_per_byte, _), said = run(eleven_steps, passes, auto=LEAN, start=two_networks(2, 10))
-    line = "after 10 steps: # a step. Without Tersum its bytes alone would take #"
-    plain = numbers(line, said)[1]
-    ring_bytes = passes * 4 * sum(one.numel() for one in Net().parameters())
-    assert seconds_per_byte > 0.8 / (10e6 / 8)
-    assert plain == pytest.approx(ring_bytes * seconds_per_byte, rel=0.1)
-
-
-def computes_for_long(rank):
-    """Each forward pass moves the steps' clock an hour on, which outweighs any load."""
-    model, passes = wrapped("ddp"), []
-    clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + 3600 * len(passes))
-    importlib.import_module("tersum.torch._attach.lines.steps").time = clock
-    model.register_forward_hook(lambda *_: passes.append(None))
-    train(model, range(5))
-    multiprocessing.util._run_finalizers(100)
-
-
-def test_it_advises_to_unset_the_variable_where_computing_sets_the_pace():
-    said = run(computes_for_long, auto=LEAN).said
-    assert "saves under 5 % of a step here: unset TERSUM_AUTO" in said
+def test_the_summary_agrees_with_the_kernels_counter(hosts, checkpoints):
+    start = two_networks(2, 20)
+    short, long = (
+        run(job, "fsdp2", steps, checkpoints, auto=LEAN, hosts=hosts, start=start)
+        for steps in (2, 8)
+    )
+    trials = [numbers(r"measured with #", outcome.said)[0] for outcome in (short, long)]
+    by_kernel = (long.results[0][FAST] - trials[1] - short.results[0][FAST] + trials[0]) / 6
+    assert step_bytes(long.said)[0] == pytest.approx(by_kernel, rel=0.2)
+    assert f", {FAST} at " in long.said
 
 
 def backward_bytes(rank):

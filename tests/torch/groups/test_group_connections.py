@@ -12,6 +12,7 @@ import torch.distributed as dist
 from rank_processes import run_ranks
 from tersum import _torch_private
 from tersum._library import InvalidArgument, Mismatch, PeerLost, Timeout
+from tersum._units import bandwidth
 from tersum.torch import _build, _groups, _interruptions, _link, _recorder
 from tersum.torch._errors import as_in_pytorch, translated
 from tersum.torch._rendezvous import keywords_of, meet_anywhere, reconfigure_settings, rendezvous
@@ -258,7 +259,7 @@ def test_hosts_rates_and_interfaces_are_worked_out_from_their_counters():
     assert _link.members_of("babcb") == [[0, 2, 4], [1], [3]]
     assert _link._rate_of([(100, 1), (600, 4), (100, 9), (60, 1)]) == 760 / 6
     words = ["1 Mbit/s", "999 Mbit/s", "1 Gbit/s", "25.6 Gbit/s"]
-    assert list(map(_link.rate_in_words, (125e3, 124.9e6, 124.95e6, 3.2e9))) == words
+    assert list(map(bandwidth, (125e3, 124.9e6, 124.95e6, 3.2e9))) == words
     before, after = Counter(eth0=1000, eth1=10), Counter(eth0=1020, eth1=60)
     assert [_link.busiest(before, after, size) for size in (0, 100, 101)] == ["", "eth1", ""]
     assert _link.busiest(before, before, 1) == ""

@@ -49,22 +49,23 @@ def test_neither_bursts_nor_stalls_are_taken_for_the_rate(rate, cheap_bytes, bur
     ("early", "late", "words"),
     [
         (125e6, 125e6, None),
-        (125e6, 25e6, "the link has slowed from 2 Gbit/s to 400 Mbit/s during the run, "),
+        (
+            125e6,
+            25e6,
+            "The link's throughput has fallen from 2 Gbit/s to 400 Mbit/s",
+        ),
         (2e6, 2e6, None),  # The transfers wait for other ranks.
         (20e6, 2e6, None),
     ],
 )
-def test_the_last_lines_give_a_rate_only_if_it_is_the_links(monkeypatch, early, late, words):
-    use, totals, kernel = link_use.LinkUse(), [0, 0.0], {"eth0": 0}
+def test_the_summary_gives_a_rate_only_if_it_is_the_links(monkeypatch, early, late, words):
+    use, totals = link_use.LinkUse(), [0, 0.0]
     monkeypatch.setattr(link_use, "_totals", lambda: tuple(totals))
-    monkeypatch.setattr(_link, "sent_by_interface", lambda: _link.collections.Counter(kernel))
     use.begin(_trial.Result({}, {}, {}, {}, 250e6, "Gloo", ("eth0",), 0), 2, 250e6)
     for step in range(20_000):
         use.sample(use)
         totals[:] = totals[0] + (early if step < 10_000 else late), totals[1] + 1
-    kernel["eth0"] = 2 * totals[0]
-    lines = [line.partition("unless")[0] for line in use.lines(totals[0])[1:]]
-    assert lines == [words] * bool(words) and len(use._samples) < 100
+    assert use._slowdown() == [f"{words} during the run"] * bool(words) and len(use._samples) < 100
 
 
 def test_another_model_with_slower_transfers_says_nothing_of_the_link(monkeypatch):
@@ -83,4 +84,3 @@ def test_the_launcher_runs_the_trial_for_its_lines(tmp_path):
     output = launch(LOOP, tmp_path, "--steps", 1, compressor="preset:lean", emulate="10mbit").output
     assert float(re.search(r"on 2 hosts \((\S+) Mbit/s", output)[1]) < 15  # less under load
     assert int(re.search(r"agreed with Gloo, and Tersum took (\d+) %", output)[1]) < 50
-    assert "other traffic is not counted" in output

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 import torch
-from launching import launch, reported_bytes
+from launching import count_summaries, launch, step_bytes
 from places import PROGRAMS
 from tersum.torch._launcher import backends
 
@@ -34,7 +34,7 @@ def test_without_loss_it_gives_the_bits_of_gloo(loop):
     gloo, dense = loop(plain=True), loop(compressor="none")
     assert dense.hashes == gloo.hashes
     assert dense.output.count("tersum: takes over DistributedDataParallel of SmallGpt") == 1
-    assert dense.output.count("tersum: rank 0 sent") == 1
+    assert count_summaries(dense.output) == 1
 
 
 def test_the_programs_backend_stays_unless_all_calls_are_handed_over(tmp_path):
@@ -53,14 +53,14 @@ def test_all_calls_are_handed_over_from_each_backend_for_nccl_and_from_no_other(
 
 
 @pytest.mark.ci
-def test_the_link_carries_a_sixth_and_the_last_line_tells_it(tmp_path):
+def test_the_link_carries_a_sixth_and_the_summary_tells_it(tmp_path):
     def per_step(**how):
         runs = [launch(LOOP, tmp_path, "--steps", n, on_hosts=True, **how) for n in (2, 12)]
         return (runs[1].link - runs[0].link) / 10, runs[1].output
 
     (dense, _), (small, output) = per_step(plain=True), per_step(compressor=SMALL)
     assert small <= dense / 6
-    assert reported_bytes(output) / 12 == pytest.approx(small, rel=0.05)
+    assert step_bytes(output)[0] == pytest.approx(small, rel=0.05)
 
 
 @pytest.mark.ci(only=["preset:small-words0"])
@@ -170,10 +170,8 @@ def test_a_wrong_variable_is_refused(tmp_path, variables, words):
 
 
 @pytest.mark.parametrize("kind", ["fully_shard", "fsdp1"])
-def test_the_last_line_suggests_delta_which_changes_no_bit(tmp_path, kind):
+def test_delta_sends_fewer_bytes_and_changes_no_bit(tmp_path, kind):
     run = functools.partial(launch, LOOP, tmp_path, "--sharded", kind, compressor=SMALL)
     dense, delta = run(emulate="100gbit"), run(emulate="100gbit", torch_weights="delta")
-    assert "were weights: TERSUM_TORCH_WEIGHTS=delta" in dense.output
-    assert "were weights" not in delta.output
     assert delta.hashes == dense.hashes
-    assert reported_bytes(delta.output) < reported_bytes(dense.output)
+    assert step_bytes(delta.output)[0] < step_bytes(dense.output)[0]

@@ -78,17 +78,17 @@ def distil(rank, kind):
 @pytest.mark.parametrize("kind", ["fsdp2", "fsdp1"])
 def test_frozen_weights_travel_once_and_the_last_line_counts_them(kind, capfd):
     for variables in LEAN, DELTA:
-        counters = run(distil, kind, variables=variables)[0]
+        counters = run(distil, kind, variables={**variables, "TERSUM_LOG": "info"})[0]
         said = capfd.readouterr().err
         for one in counters[1:]:
             assert one["link_dense_bytes"] >= 2 * MODEL_BYTES
             assert (one["link_sent_bytes"] < 0.51 * MODEL_BYTES) == (variables is DELTA)
         assert said.count("takes over the weights of") == 3 * (variables is DELTA)
         assert said.count("takes over") == 1 + 3 * (variables is DELTA)
-        number, unit = re.search(r"in place of ([\d.]+) (.B) .* for 3 models", said).groups()
+        number, unit = re.search(r"instead of ([\d.]+) (.B) .* for 3 models", said).groups()
         dense = sum(one["link_dense_bytes"] for one in counters) + MODEL_BYTES / 2
         assert float(number) * {"kB": 1e3, "MB": 1e6}[unit] == pytest.approx(dense, rel=0.04)
-        assert "tersum:   not counted: " not in said
+        assert " not counted: " not in said
 
 
 def left_to_the_program(rank):
@@ -121,7 +121,7 @@ def left_to_the_program(rank):
 
 def test_the_last_line_names_what_it_leaves_out(capfd):
     run(left_to_the_program)
-    left_out = unwrapped(capfd.readouterr().err).partition("tersum:   not counted: ")[2]
+    left_out = unwrapped(capfd.readouterr().err).partition(" not counted: ")[2]
     assert "FSDPOwn (the program handles it itself)" in left_out
     assert "FSDPAlone (the program gathers its weights itself)" in left_out
     assert "128 trained parameters of FSDPLate outside of fully_shard()" in left_out

@@ -212,4 +212,4 @@ def test_a_program_that_fails_gets_no_summary(capfd):
     for status in 0, 3:
         run(exits, status, compressor=LEAN)
         said = capfd.readouterr().err
-        assert (said.count("takes over"), said.count("rank 0 sent")) == (1, not status)
+        assert (said.count("takes over"), said.count("step time")) == (1, not status)

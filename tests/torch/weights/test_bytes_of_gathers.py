@@ -7,7 +7,6 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from meshes import mesh_of, random
-from tersum import _waits
 from tersum.torch._compressed import compressed_bytes
 from tersum.torch._counters import Counters, Hosts
 from tersum.torch._frameworks.fsdp2.private import sharded_units
@@ -34,10 +33,10 @@ def deltas_alone(me):
     Deltas(world, hosts, Counters(), {"a": 16_000}, me.device).close()
     assert hosts.kept_bytes == {"host": 2 * deltas.statistics()["remembered_bytes"]}
 
-    output, waited = torch.empty(4000), _waits.seconds
+    output = torch.empty(4000)
     for step in range(3):
         assert deltas.all_gather("a", output, random(step, me.rank, 1000)).wait()
-    assert deltas.count == 3 and _waits.seconds > waited
+    assert deltas.count == 3
     deltas.count_as_needless(4000)
     found, measured = counters.read(0, []), deltas.statistics()
     assert (found["dense_bytes"], found["link_dense_bytes"]) == (24_000, 24_000 * RING[me.rank])

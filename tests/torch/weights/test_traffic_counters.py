@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from tersum._units import amount, duration
 from tersum.torch import _groups
-from tersum.torch._counters import Counters, Hosts, Spread, all_reduce_bytes, amount, duration
+from tersum.torch._counters import Counters, Hosts, Spread, all_reduce_bytes
 
 SPREAD = Spread(ring=0.5, once=0.25, of_group=0.125)
 BYTES = "sent_bytes", "dense_bytes", "bypassed_bytes", "link_sent_bytes", "link_dense_bytes"

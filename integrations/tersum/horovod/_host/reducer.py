@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import functools
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from tersum._steps import meter
+from tersum._summary import Setup
+
+from .. import _job
 from .._basics import Average, Max, Min, guarded
-from . import calls, plain
+from . import calls, plain, summary
 from .checkpoints import load_deferred
 from .early import Backward
 from .options import Options
@@ -105,6 +110,7 @@ class Reducer:
         self.passes = 0  # the backward passes since the last step
         self.plan = plan
         self._to_tensor = to_tensor
+        self._setup: Setup | None = None  # once the step meter follows it
         self._offering = threading.Lock()
         self._sums: dict[Source, Gradient] = {}
         self._checksums: dict[Source, int | None] = {}  # of all that is in a sum
@@ -198,11 +204,28 @@ class Reducer:
             step = self._accumulate(Step(sources, gradients, checksums, *options))
             results = None if step is None else list(step.gradients)
             if step is not None and not self.is_alone(sources):
-                results = guarded(self._step, step)
+                results = self._measured_step(step)
             for source in sources:
                 if applies and source.pending and (source.pending[0].is_local or not self._adds_up):
                     source.pending.popleft()
             return results
+
+    def _measured_step(self, step: Step) -> list[Gradient]:
+        """Calls _step(), and tells the step meter. The update itself runs in the framework."""
+        if self._setup is None:
+            self._setup = setup = summary.describe(self.options, on_gpus=step.stage is not _on_host)
+            reference = weakref.ref(self)
+
+            def counts() -> dict[str, float] | None:
+                own = reference()
+                return own and summary.counts_of(setup, own.plan.counters(), own.statistics())
+
+            weakref.finalize(self, meter.follow(counts, setup.job, _job.rank()))
+        with meter.waiting():
+            results: list[Gradient] = guarded(self._step, step)
+        meter.count_passes(self.options.passes)
+        meter.note_update(id(self))
+        return results
 
     def _accumulate(self, step: Step) -> Step | None:
         """Adds a backward pass to the sums. After a step's last one it returns these."""

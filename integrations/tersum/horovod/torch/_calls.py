@@ -7,6 +7,7 @@ import warnings
 import torch
 
 import tersum
+from tersum import _profiler, _steps
 from tersum._library import DTYPES
 
 from .. import _job, _timeline
@@ -53,7 +54,8 @@ def synchronize(handle):
     if call is None:
         return None
     try:
-        call.work.wait()
+        with _steps.waiting():
+            call.work.wait()
         return call.finish()
     except tersum.Error as error:
         raise HorovodInternalError(str(error)) from error
@@ -100,6 +102,7 @@ def start(kind, operation, name, process_set, tensors, outputs=None, result=tupl
     else:
         work, targets = guarded(_start_for_gpu, tensors[0].device, *call)
     _timeline.record(full_name, operation, work)
+    _profiler.show(work, operation, lambda: sum(tensor.nbytes for tensor in tensors))
 
     def finish():
         if outputs is None:

@@ -13,11 +13,12 @@ from typing import Any
 import numpy as np
 import torch
 
-from tersum import _devices, _tensors, _torch_private
+from tersum import _devices, _steps, _tensors, _torch_private, _torch_steps
 
 from .. import _environment, _job
 from .._basics import guarded
-from .._host import reducer
+from .._compression import FP16Compressor
+from .._host import reducer, summary
 from .._host.early import Backward, Site
 from .._host.sources import Sparse
 from .._host.vote import Vote
@@ -87,6 +88,16 @@ class Reducer(reducer.Reducer):
         )
         self.adopt(take_over=True)
         self.take_loaded()
+        largest = max(self._all(), key=torch.numel, default=None)
+        if self._is_needed and largest is not None:
+            bits = 16 if chosen.compression is FP16Compressor else 8 * largest.element_size()
+            self._setup = summary.describe(chosen, not largest.is_cpu, bits)
+            _torch_steps.follow(self, Reducer._counts, self._setup.job, _job.rank(), largest.device)
+
+    def _counts(self) -> dict[str, float]:
+        """Returns the totals for the step meter."""
+        assert self._setup is not None
+        return summary.counts_of(self._setup, self.plan.counters(), self.statistics())
 
     # ---- the parameters ----
 
@@ -305,7 +316,8 @@ class Reducer(reducer.Reducer):
                     return
             step = self._open(has_pass=False)
             try:
-                vote = guarded(self._finish, step)
+                with _steps.waiting():
+                    vote = guarded(self._finish, step)
             except BaseException as error:
                 self.abandon()
                 self.failure = error

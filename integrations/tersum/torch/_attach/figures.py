@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from ... import _waits
 from ..._exchange.noise import noise_by_parameter
 from ..._output import Log
+from ..._steps import Summary, meter
 from .. import _weights
 from .._gradients import local
 from .._weights.untrained import Gatherer
@@ -67,12 +67,23 @@ def _noise() -> dict[str, float]:
     return {"noise_worst": max(ratios), "noise_median": statistics.median(ratios)} if ratios else {}
 
 
+def _times(steps: int) -> dict[str, float]:
+    """Returns the parts of the step time, as means over the last `steps` measured steps."""
+    summary = meter.summary(max(1, steps)) or Summary()
+    return {
+        "waited_seconds": summary.waited_seconds,
+        "compute_seconds": summary.compute_seconds,
+        "exposed_seconds": summary.exposed_seconds,
+        "straggler_seconds": summary.straggler_seconds,
+    }
+
+
 class Figures:
     """Follows the trained parts of a model through one training."""
 
     def __init__(self, parts: Parts, step: int) -> None:
         """Begins to count after the trainer's `step`."""
-        self._parts, self._step, self._waited, self._spec = parts, step, _waits.seconds, ""
+        self._parts, self._step, self._measured, self._spec = parts, step, meter.count, ""
         self._counted = weakref.WeakKeyDictionary({one: _counters_of(one) for one in parts.holders})
 
     def take(self, step: int) -> Entry | None:
@@ -86,15 +97,15 @@ class Figures:
             counted = {one: _counters_of(one) for one in self._parts.holders}
         except dist.DistError:  # The next step raises it.
             return None
-        steps, waited = step - self._step, _waits.seconds - self._waited
+        steps, times = step - self._step, _times(meter.count - self._measured)
         new = sum(
             (now - self._counted.get(one, Counter()) for one, now in counted.items()), Counter()
         )
-        self._step, self._waited = step, _waits.seconds
+        self._step, self._measured = step, meter.count
         self._counted = weakref.WeakKeyDictionary(counted)
         if not counted or steps < 0:
             return None
-        # As in the last line of a job, only the bytes between hosts count if there are any.
+        # As in the job's summary, only the bytes between hosts count if there are any.
         link = "link_" if any(one["link_dense_bytes"] for one in counted.values()) else ""
         is_compressed = any(
             isinstance(one, Attachment) and not one.options.is_dense for one in counted
@@ -103,7 +114,7 @@ class Figures:
             "compressed": float(is_compressed),
             "sent_bytes": new[f"{link}sent_bytes"] / steps,
             "dense_bytes": new[f"{link}dense_bytes"] / steps,
-            "waited_seconds": waited / steps,
+            **times,
             **(_noise() if is_compressed else {}),
         }
         before, self._spec = self._spec, " | ".join(dict.fromkeys(map(_spec_of, counted)))

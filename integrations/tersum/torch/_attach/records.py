@@ -59,7 +59,10 @@ class Record:
     is_unannounced: bool = False  # It spans hosts, and no line has named it yet.
     is_counted: bool = False  # This rank has announced it, and counts it as a model of its own.
     missing: str = ""  # the part of its traffic that Tersum does not see
-    broadcast: int = 0  # the bytes of the weights that DDP's constructor has sent from this rank
+    ranks: int = 0  # of a model that this rank counts
+    hosts: int = 1
+    on_gpus: bool = False
+    no_sync: str = ""  # as in Framework
     counters: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
 
     @property

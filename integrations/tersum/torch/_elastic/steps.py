@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from ... import _waits
+from ... import _steps
 from ..._elastic import ElasticJob, Step
 from ..._elastic.assigner import Assigner
 from .replay import Replay
@@ -108,7 +108,7 @@ class Steps:
 
         Returns False if this rank got no averages. It then joins again when the next step begins.
         """
-        with _waits.counted():
+        with _steps.waiting():
             return self.record(self.signals.wait(self.native.finish_step))
 
     def record(self, done: Step) -> bool:

@@ -29,6 +29,8 @@ class Framework:
 
     name = ""  # the folder of the framework, or "" for a plain module
     description = "a plain model"  # what error messages call such a model
+    _label = "PyTorch"
+    no_sync = "no_sync()"  # how a training loop marks the micro-batches before the last
     is_replicated = False  # Each rank holds all of the model, and no forward pass needs the others.
     owns_step = False  # The framework runs the backward pass and the update, and saves their state.
     has_sharded_parameters = False  # The parameters are DTensors, which sync() and elastic() take.
@@ -52,6 +54,10 @@ class Framework:
         follow(), which connects error feedback. "attach" has KIND, for TERSUM_AUTO and adapters.
         """
         return _load(f"{__package__}.{cls.name}.{part}")
+
+    def label(self) -> str:
+        """Returns what the summary calls this way of training, such as "FSDP2"."""
+        return self._label
 
     @property
     def module(self) -> Any:

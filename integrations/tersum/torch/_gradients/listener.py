@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from ... import _devices, _torch_private
+from ... import _devices, _torch_private, _torch_steps
 from .. import _agreement, _interruptions
 from .._frameworks import framework_of
 from .._groups import Backend, backend_of
@@ -120,6 +120,7 @@ class StepListener:
         """Notes a forward pass. One rank may run it alone, so nothing here is collective."""
         if torch.is_grad_enabled():
             self._is_new_pass = True
+            _torch_steps.before_forward()
             if not (self.is_replicated or _torch_private.is_in_backward()):
                 self.updates.note(self.source.steps)
 

@@ -38,7 +38,6 @@ def install() -> str:
 def _watch() -> None:
     """Begins to watch the program for its models."""
     _compiler.hide_package()
-    ending.link_use.start_counting()
     _unused.wait_for_exit()
     models.watch()
     frameworks.watch()

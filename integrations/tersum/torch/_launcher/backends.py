@@ -18,7 +18,6 @@ from ..._exchange.sizes import host_id
 from ..._output import Log
 from .. import _marks, _rendezvous, _votes
 from .._attach import policy
-from .._attach.lines import host
 
 _WARNING_SECONDS = 5
 
@@ -134,7 +133,7 @@ def _create_with_mark(function: Any, bound: inspect.BoundArguments) -> Any:
     options = policy.launched.options
     mark = {"backend": str(given["backend"]), "sync": options.sync, "auto": policy.launched.spec}
     mark["compressor"] = "" if options.is_dense else options.choice.spec or "rules"
-    mark.update(host=host_id(given["group_rank"]), totals=host.address())
+    mark.update(host=host_id(given["group_rank"]))
     _marks.note_start(store, given["group_rank"])
     _marks.leave(store, given["group_rank"], mark)
     made = _create_replaced(function, bound, store) if _asked else function(*arguments, **keywords)

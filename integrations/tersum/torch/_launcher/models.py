@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ... import _patches, _torch_private
+from ... import _patches, _torch_steps
 from ..._imports import after_import
 from .._attach import boundary, driver, first_pass, optimizer_state, policy, residuals
 from .._attach.attachment import Attachment, attachment_of
@@ -56,6 +56,7 @@ def _before_forward(model: Any) -> None:
     launched = policy.launched
     if driver.gives_way_to_graph(model, launched) or not torch.is_grad_enabled():
         return
+    _torch_steps.before_forward()
     kind = kind_of(model)
     if record_of(model).is_decided:
         driver.follow_pass(model, launched)
@@ -93,8 +94,6 @@ def _before_gather(model: Any, part: int | None) -> None:
 def _on_optimizer(_: None, optimizer: Any, /, *__: Any, **___: Any) -> None:
     """Notes a new optimizer."""
     optimizer_state.note(optimizer)
-    if _torch_private.is_initialised(optimizer):
-        ending.steps.follow(optimizer)
 
 
 def listen(

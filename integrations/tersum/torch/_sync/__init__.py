@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from .. import _agreement, _replicas
+from .. import _agreement, _measure, _replicas
 from .._errors import as_in_pytorch
 from .._frameworks.ddp.local_gradients import LocalGradients
 from .._frameworks.fsdp2 import sync as _shards
@@ -68,6 +68,7 @@ class Sync:
         self._rounds = Rounds(communicator, method, self._backend.begin_flight_entry)
         self.local_gradients = LocalGradients(model, self.group, "sync()")
         self._process_hooks, self._loads = ProcessHooks(self), LoadWatcher(self)
+        self._stop_measuring: _measure.Stop = lambda: None
         self._earlier_steps = 0  # steps made before the initial weights were loaded again
         self._steps: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._equal: set[torch.Tensor] = set(named.values())  # these began equal on all ranks
@@ -113,6 +114,8 @@ class Sync:
         _shards.reshard(self.model)
         self._loads.watch(self.model)
         self._mark(self._rounds.parts)
+        if self not in listeners:
+            self._stop_measuring = _measure.follow_sync(self)
         listeners.add(self)
 
     def can_take(self, optimizers: list[Optimizer]) -> bool:
@@ -354,6 +357,7 @@ class Sync:
         listeners.discard(self)
         self._loads.end()
         self._process_hooks.close()
+        self._stop_measuring()
         self.local_gradients.close()
         for optimizer in self._steps:
             for hooks in hooks_of(optimizer):

@@ -10,8 +10,9 @@ from typing import Any
 
 import torch
 
-from ... import _devices, _patches, _waits
+from ... import _devices, _patches
 from ..._model_sync import ModelSync
+from ..._steps import waiting
 from ..._tensors import ELEMENT_TYPES, array_of, as_real, digests_of
 from .._elastic.gradients import STEP_OUTSIDE_LOOP, Trainable, has_zero_lr
 from .._elastic.packing import pack, unpack
@@ -193,7 +194,7 @@ class ElasticSync:
         parts, self._stream = self._parts(), _devices.current_stream(self._device)
         for name, part in parts.items():
             self._values[name].copy_(part)
-        with _waits.counted():
+        with waiting():
             self._steps.signals.wait(call)
         moved = [name for name in frozen if not are_equal(parts[name], self._values[name])]
         for name, part in parts.items():

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ... import _devices, _waits
+from ... import _devices, _profiler, _steps
 from ..._arrays import Array
 from ..._communicator import DeltaGather, vote_on_shards
 from ..._exchange.sizes import Rounds, rounds_of
@@ -69,7 +69,7 @@ class _Gathering(_groups.Pending):
 
         `timeout` is a timedelta, or None for the call's own. Returns True.
         """
-        with _waits.counted():
+        with _steps.waiting():
             return super().wait(timeout)
 
 
@@ -167,6 +167,7 @@ class Deltas:
         with translated():
             work = gather.all_gather(key, source, target, async_op=True, stream=stream)
         work.forget_result()
+        _profiler.show(work, "weight_all_gather", lambda: output.nbytes)
         self.count += 1
         while self._pending and self._pending[0].done:
             self._pending.popleft()
@@ -208,7 +209,7 @@ class Deltas:
 
         def result() -> list[int]:
             """Waits for the votes of all ranks."""
-            with _waits.counted(), translated():
+            with _steps.waiting(), translated():
                 work.wait()
             return votes.tolist()
 

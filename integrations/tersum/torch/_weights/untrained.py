@@ -7,6 +7,7 @@ model will never be trained, so compress() can still take such a model over.
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from .._budget import budgets
@@ -30,6 +31,7 @@ class Gatherer:
         self._source: Any = source
         self._model = weakref.ref(model)
         self._last_counters: dict[str, int] = {}
+        self.stop_measuring: Callable[[], object] = lambda: None
         _gatherers[module_of(model)] = self
 
     def statistics(self) -> dict[str, int]:
@@ -42,6 +44,7 @@ class Gatherer:
         A second call raises AttributeError, and so does a release() after a direct call.
         """
         self._source.close()
+        self.stop_measuring()
         if (model := self._model()) is not None:  # That budget was for the weights alone.
             budgets.pop(model, None)
         self._last_counters, self._source = self._source.statistics(), None

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from ...._exchange.sizes import Load, Sizes, sizes_of
+from ...._units import amount
 from ..._budget import ON_CPUS, USUAL, Budget
-from ..._counters import amount
 from ..._errors import translated
 from ..._gradients.local import LOCAL, LOCAL_ON_GPU
 from ..._gradients.rules import Choice

@@ -1,4 +1,4 @@
-"""Prints the launcher's start and summary lines, and closes the Collectors at exit."""
+"""Decides when the launcher prints its start messages and the job's summary."""
 
 from __future__ import annotations
 
@@ -9,49 +9,42 @@ import functools
 import multiprocessing.util
 import os
 import sys
-import time
 import weakref
 from typing import Any
 
 import torch.distributed as dist
 
-from .... import _patches, _torch_private, _waits
-from ... import _interruptions, _marks, _votes
-from ..._counters import Counters, amount
+from .... import _patches, _summary, _torch_private
+from ...._steps import Summary
+from ...._units import amount
+from ... import _interruptions, _votes
 from ..._resume import replicas
-from ..._weights import DELTA, VARIABLE, advice, delta_spec_of
+from ..._weights import advice
 from ..._weights.untrained import gatherer_of
-from .. import optimizer_state, policy, records
+from .. import boundary, policy, records
 from ..attachment import attachment_of
 from ..estimates.choices import NONE
 from ..kinds import is_first_rank, kind_of
 from ..records import Record, record_of
 from ..states import State
-from . import host, report
-from .link_use import LinkUse
+from . import host, report, summary
 from .report import Tallies, say
-from .steps import Steps
 
 UNTRAINED = "Tersum has seen no training step of it"
-
-link_use, steps, neighbours = LinkUse(), Steps(), host.Neighbours()
 
 # These models are decided, and wait with their lines until they learn. Only their first rank knows.
 _pending: dict[Record, tuple[weakref.ref[Any], Tallies]] = {}
 _counts: list[Any] = []  # each adds a model's counters to its totals, once
-_starts: list[tuple[float, float]] = []  # the time and all waits so far, at the first such model
+_schedule: list[_summary.Schedule] = []  # from the first model that this rank counts
 _failures: list[bool] = []
 _signals: list[bool] = []  # not empty if a signal handler ends the program
 
 
-def _count(handle: Any, weights: str, totals: collections.Counter[str]) -> None:
-    """Adds the byte counters of a Reducer, Sync or Gatherer to the `totals` of an exit summary.
+def _count(handle: Any, totals: collections.Counter[str]) -> None:
+    """Adds the byte counters of a Reducer, Sync or Gatherer to the model's `totals`.
 
     It adds nothing if reading them raises DistError, or if a signal ends the program, since reading
     waits for gradients in flight.
-
-    weights: The model's `weights` option. Unless it is delta, weight bytes are also counted on
-        their own, for the advice to use delta.
     """
     if _signals:
         return
@@ -59,8 +52,6 @@ def _count(handle: Any, weights: str, totals: collections.Counter[str]) -> None:
         counters = handle.statistics()
         for name in "steps", "sent_bytes", "dense_bytes", "link_sent_bytes", "link_dense_bytes":
             totals[name] += counters.get(name, 0)
-        if isinstance(getattr(handle, "_counters", None), Counters) and not delta_spec_of(weights):
-            totals["link_weight_bytes"] += round(handle._counters.link_weight_bytes)
 
 
 def say_pending(record: Record) -> None:
@@ -109,16 +100,20 @@ def before_pass(model: Any) -> None:
     record = record_of(model)
     announce_learners()
     if record not in _pending and (record.state is State.TAKEN or gatherer_of(model)):
-        link_use.sample(record)
-        if steps.before_forward(model):
-            _announce_gathers()
+        summary.link_use.sample(record)
+
+
+def _print_summary(figures: Summary) -> None:
+    """Prints the summary, after the start messages that are still due."""
+    announce_learners()
+    _announce_gathers()
+    summary.print_summary(figures)
 
 
 def stop(model: Any) -> None:
     """Stops following a model, before its setup is undone."""
     announce_learners()
     _pending.pop(record_of(model), None)
-    steps.stop(model)
 
 
 def remark(model: Any, words: str) -> None:
@@ -128,35 +123,34 @@ def remark(model: Any, words: str) -> None:
         report.say_of(record, report.tallies_of(model), words.format(record.name))
 
 
-def _begin_count(model: Any, handle: Any, weights: str, groups: list[Any], says: bool) -> None:
+def _begin_count(model: Any, handle: Any, groups: list[Any], says: bool) -> None:
     """Registers the exit handler, and lets the model's first rank announce and count it.
 
-    The other ranks of that rank's host count for it too. Without the launcher it does nothing.
+    Without the launcher it does nothing.
 
     handle: The model's Reducer, Sync or Gatherer, whose counters are read when the model is freed
         or at exit.
-    weights: The model's `weights` option.
     groups: They connect the model's ranks.
     says: If False, the model is only counted.
     """
     if not _patches.EXIT.is_active:
         return
     _at_exit(os.getpid(), dist.get_rank())
-    record, is_first = record_of(model), is_first_rank(groups)
-    ranks = record.plan.findings.ranks if record.plan else host.ranks_of(groups)
-    owed = neighbours.join(ranks, is_first)
-    if (totals := record.counters if is_first else owed) is not None:
-        _counts.append(weakref.finalize(model, _count, handle, weights, totals))
-        _counts[-1].atexit = False
-    if not is_first:
+    if not is_first_rank(groups):
         return
-    _starts[:] = _starts or [(time.monotonic(), _waits.seconds)]
+    record = record_of(model)
+    ranks = record.plan.findings.ranks if record.plan else host.ranks_of(groups)
+    record.hosts = record.plan.findings.hosts if record.plan else host.count_hosts(ranks)
+    record.ranks, record.on_gpus = max(1, len(ranks)), kind_of(model).gpu() is not None
+    record.no_sync = kind_of(model).framework.no_sync
+    _counts.append(weakref.finalize(model, _count, handle, record.counters))
+    _counts[-1].atexit = False
+    _schedule[:] = _schedule or [_summary.Schedule(boundary.guarded(_print_summary))]
     if (plan := record.plan) is not None and (found := plan.findings).result is not None:
-        link_use.begin(found.result, found.ranks_here, found.link_rate)
+        summary.link_use.begin(found.result, found.ranks_here, found.link_rate)
         facts = found.facts._replace(copied=handle._counters.copied if handle._counters else 1)
         notes = [*plan.notes, *advice.lines_for(model, facts.gradients.on_gpus)]
         record.plan = plan._replace(findings=found._replace(facts=facts), notes=notes)
-        steps.counted[handle] = record.plan
     record.is_counted = True
     if says:
         announce(model, groups)
@@ -170,15 +164,13 @@ def count_gradients(model: Any) -> None:
     attachment, record, kind = attachment_of(model), record_of(model), kind_of(model)
     assert attachment is not None
     record.options, record.missing = (options := attachment.options), ""
-    if record.plan is not None and not options.overlap:  # There the counters would wait.
-        steps.watch(model, attachment.optimizers)
     if attachment.is_first:
         names = _torch_private.backend_names(kind.groups()[0]).values()
         record.backends = tuple(dict.fromkeys(names))
         if not options.sync and (count := kind.unreduced_elements()):
             what = f"{count:,} trained parameters of {record.name}"
             record.missing = f"{what} outside of fully_shard()"
-    _begin_count(model, attachment.handle, options.weights, kind.groups(), says=True)
+    _begin_count(model, attachment.handle, kind.groups(), says=True)
 
 
 def count_weights(model: Any) -> None:
@@ -190,13 +182,10 @@ def count_weights(model: Any) -> None:
     assert gatherer is not None
     is_trained, record.missing = record.state is State.ONLY_WEIGHTS, ""
     record.weights = kind.spec_of_weights(gatherer.weights)
-    if is_trained and kind.gatherer_sees_gradients():
-        steps.watch(model, optimizer_state.of_model(model))
-    elif is_trained:
-        steps.watch(model, optimizer_state.of_model(model), what="its weights'")
+    if is_trained and not kind.gatherer_sees_gradients():
         record.missing = f"the gradients of {record.name}" if is_first_rank(kind.groups()) else ""
     groups = kind.groups() if is_trained else kind.shard_groups()
-    _begin_count(model, gatherer, gatherer.weights, groups, bool(record.weights))
+    _begin_count(model, gatherer, groups, bool(record.weights))
 
 
 def list_model(record: Record, reason: str, groups: list[Any]) -> None:
@@ -206,7 +195,7 @@ def list_model(record: Record, reason: str, groups: list[Any]) -> None:
     """
     if is_first_rank(groups):
         record.reason = reason
-        record.is_unannounced = host.are_on_several(host.ranks_of(groups))
+        record.is_unannounced = host.count_hosts(host.ranks_of(groups)) > 1
         if record.is_unannounced:
             _at_exit(os.getpid(), dist.get_rank())
 
@@ -224,39 +213,23 @@ def note_exit(status: object = None) -> None:
         _failures.append(True)
 
 
-def _report(rank: int, seconds: float, waited: float) -> None:
-    """Prints the exit summary: the bytes of this rank's models, and how long it has waited.
-
-    The bytes between hosts are those of the whole host, whose ranks may send unequal parts.
-
-    seconds: The time since Tersum was applied to the first model.
-    waited: The part of that time in which the rank has waited for Tersum.
-    """
-    verdict = steps.finish()
-    totals = sum((one.counters for one in records.every), collections.Counter[str]())
-    has_sync = any(one.options and one.options.sync for one in records.every)
-    link = "link_" if totals["link_dense_bytes"] and not has_sync else ""  # sync() knows no hosts.
-    others, missing = neighbours.add_to(totals) if link else (0, [])
-    silent = f"{_marks.in_words(missing)} of this host (no figures have come)" if missing else ""
-    sent, dense = totals[f"{link}sent_bytes"], totals[f"{link}dense_bytes"]
-    senders = "this host" if others else f"rank {rank}"
-    words = f"{senders} sent {amount(sent)} in place of {amount(dense)}"
-    if dense:
-        words += f" ({100 * sent / dense:.1f} %)"
-    if (count := sum(one.is_counted for one in records.every)) > 1:
-        words += f" for {count} models"
-    if link:
-        words += " between hosts"
-    waiter = f"rank {rank} " if others else ""
-    lines = [f"{words}, and {waiter}waited {waited:.1f} of {seconds:.1f} s for it"]
-    if link:
-        lines += link_use.lines(sent, sum(one.broadcast for one in records.every))
+def _report(rank: int) -> None:
+    """Prints the final summary. Without optimizer steps, or on request, it prints byte totals."""
+    has_summary, lines = _schedule[0].finish(), []
+    totals = sum((record.counters for record in records.every), collections.Counter[str]())
+    if policy.is_verbose() or not has_summary:
+        has_sync = any(record.options and record.options.sync for record in records.every)
+        link = "link_" if totals["link_dense_bytes"] and not has_sync else ""
+        sent, dense = totals[f"{link}sent_bytes"], totals[f"{link}dense_bytes"]
+        text = f"in total, rank {rank} sent {amount(sent)} instead of {amount(dense)}"
+        text += f" ({100 * sent / dense:.1f} %)" if dense else ""
+        if (count := sum(record.is_counted for record in records.every)) > 1:
+            text += f" for {count} models"
+        lines.append(text + " between hosts" * bool(link))
     if totals["fetched"]:
-        lines.append(f"it fetched {amount(totals['fetched'])} for checkpoints")
-    # TERSUM_AUTO has tried delta itself, and has said at the start if it does not fit.
-    if 2 * (weights := totals["link_weight_bytes"]) > sent and not policy.launched.chooses:
-        lines.append(f"{amount(weights)} were weights: {VARIABLE}={DELTA} sends only their changes")
-    say("\n".join([*lines, verdict, _not_counted(silent)]))
+        lines.append(f"rank {rank} fetched {amount(totals['fetched'])} for checkpoints")
+    if text := "\n".join(filter(None, [*lines, _not_counted()])):
+        say(text)
 
 
 def _left_out(record: Record) -> list[str]:
@@ -268,10 +241,10 @@ def _left_out(record: Record) -> list[str]:
     return [earlier if record.gathered and record.plan else "", own]
 
 
-def _not_counted(ranks: str = "") -> str:
-    """Returns the line on what the summary leaves out, or "". `ranks` names silent ones."""
+def _not_counted() -> str:
+    """Returns the line on what the summary leaves out, or ""."""
     entries = [one for record in records.every for one in _left_out(record)]
-    found = dict.fromkeys(filter(None, [*entries, ranks]))
+    found = dict.fromkeys(filter(None, entries))
     return "not counted: " + "; ".join(found) if found else ""
 
 
@@ -296,9 +269,8 @@ def _at_exit(process: int, rank: int) -> None:
         if not (has_failed or _signals):
             for count in _counts:
                 count()
-            neighbours.publish()
-            if _starts:
-                _report(rank, time.monotonic() - _starts[0][0], _waits.seconds - _starts[0][1])
+            if _schedule:
+                _report(rank)
             elif any(one.is_unannounced for one in records.every) and not _votes.has_withdrawn():
                 say(_not_counted())  # A withdrawal has had its own line.
 

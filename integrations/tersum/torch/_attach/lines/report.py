@@ -6,8 +6,6 @@ import collections
 import math
 import re
 import shlex
-import sys
-import textwrap
 import traceback
 from typing import Any
 
@@ -15,9 +13,8 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .... import _output
+from ...._units import amount, bandwidth, duration
 from ... import _weights
-from ..._counters import amount, duration
-from ..._link import rate_in_words
 from .. import policy
 from ..estimates import choices
 from ..estimates.choices import NONE, Choices
@@ -27,7 +24,7 @@ from ..policy import AUTO, Options
 from ..records import Record
 from ..states import State
 
-_WIDTH, _TURN_OFF = 120, f"To turn Tersum off, unset {AUTO}."
+_TURN_OFF = f"To turn Tersum off, unset {AUTO}."
 _CASTS = {"bf16": "bfloat16", "fp16": "float16"}
 _EXACT = 1e-6  # A compressor whose error in the trial is within this of none's loses nothing.
 
@@ -39,18 +36,8 @@ _chosen: list[str] = []
 
 
 def say(text: str) -> None:
-    """Prints lines on stderr. Each begins with "tersum: ", and all but the first are indented."""
-    lines: list[str] = []
-    for line in text.splitlines():
-        lines += textwrap.wrap(
-            line,
-            sys.maxsize if _TURN_OFF in line else _WIDTH,
-            initial_indent="tersum:   " if lines else "tersum: ",
-            subsequent_indent="tersum:     ",
-            break_long_words=False,
-            break_on_hyphens=False,
-        )
-    _output.write("\n".join(lines))
+    """Prints a message of one or more lines on stderr."""
+    _output.write_message(text.splitlines(), unbroken=_TURN_OFF)
 
 
 def tallies_of(model: Any) -> Tallies:
@@ -87,7 +74,7 @@ def _link_of(findings: Findings) -> str:
     """Returns the interface and the rate of this host's link in brackets, or ""."""
     if findings.result is None or math.isinf(findings.link_rate):
         return ""
-    return f" ({', '.join([*findings.result.interfaces[:1], rate_in_words(findings.link_rate)])})"
+    return f" ({', '.join([*findings.result.interfaces[:1], bandwidth(findings.link_rate)])})"
 
 
 def comparison(findings: Findings, chosen: Choices) -> str:

@@ -131,12 +131,6 @@ def register(
         original(model, state, hook)
 
 
-def _broadcast_bytes(model: Any) -> int:
-    """Returns the bytes of the weights that DDP's constructor has broadcast from this rank."""
-    named = model.module.named_parameters() if model.process_group.rank() == 0 else ()
-    return sum(one.nbytes for name, one in named if name not in model.parameters_to_ignore)
-
-
 def _on_ddp(on: Listeners, _: None, model: Any, /, *arguments: Any, **keywords: Any) -> None:
     """Records a newly constructed DDP model, and which of its parameters are trainable."""
     record_of(model).is_replicated = True
@@ -144,7 +138,6 @@ def _on_ddp(on: Listeners, _: None, model: Any, /, *arguments: Any, **keywords: 
     on.tell(model, Event.MADE)
     if keywords.get("init_sync", True) and len(arguments) <= _BEFORE_INIT_SYNC:
         _marks.met.add(model.process_group)
-        record_of(model).broadcast = _broadcast_bytes(model)
     if private.uses_python_reducer(model):
         on.tell(model, Event.OWN_REDUCER)
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from .... import _momentum, _waits
+from .... import _momentum, _steps
 from ...._velocity import load_velocities, velocities_of
 from ..._errors import translated
 from ..._gradients.exchange import Declared, Exchange
@@ -43,7 +43,7 @@ class Arrival:
 
     def wait_for_ranks(self, timeout: datetime.timedelta | None = None) -> None:
         """Blocks until the exchange has ended, or raises TimeoutError after `timeout`."""
-        with _waits.counted():
+        with _steps.waiting():
             self._work.wait(timeout)
 
     def wait(self) -> None:

@@ -62,7 +62,7 @@ def reduced_parameters(model: DistributedDataParallel) -> dict[Tensor, bool]:
 class Ddp(Framework):
     """Reads a DistributedDataParallel."""
 
-    name, description = "ddp", "a DistributedDataParallel"
+    name, description, _label = "ddp", "a DistributedDataParallel", "DDP"
     is_replicated = True
 
     @staticmethod

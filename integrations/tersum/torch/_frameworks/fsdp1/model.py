@@ -21,7 +21,7 @@ def is_fsdp1(module: object) -> bool:
 class Fsdp1(Framework):
     """Reads a FullyShardedDataParallel."""
 
-    name, description = "fsdp1", "a FullyShardedDataParallel"
+    name, description, _label = "fsdp1", "a FullyShardedDataParallel", "FSDP1"
     refused_options = "clip", "check_every"
     wraps = staticmethod(is_fsdp1)
 

@@ -13,7 +13,8 @@ from .units import is_gathered, is_sharded, units_in
 class Fsdp2(Framework):
     """Reads a module of fully_shard()."""
 
-    name, description = "fsdp2", "a model of fully_shard()"
+    name, description, _label = "fsdp2", "a model of fully_shard()", "FSDP2"
+    no_sync = "set_requires_gradient_sync(False)"
     has_sharded_parameters = takes_lossy_weights = resolves_rules = True
     refused_options = "clip", "check_every"
     wraps = staticmethod(is_sharded)

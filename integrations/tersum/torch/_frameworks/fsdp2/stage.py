@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .... import _devices, _waits
+from .... import _devices, _steps
 from ...._output import warn
 from ... import _groups
 from ..._budget import Budget
@@ -276,7 +276,7 @@ class Stage:
         own, sizes = started.whole[self._own], self.unit.sizes
         targets = pieces(own, started.present, sizes)
         for vectors, blocks, work in started.jobs:
-            with _waits.counted():
+            with _steps.waiting():
                 work.wait()
             factor = (1 if vectors.exchange.sums else self._backend.size()) / started.divisor
             rows, results = [block[self._own] for block in blocks], {}

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .... import _patches, _torch_private
+from .... import _patches, _steps, _torch_private
 from ... import _groups
 from ..._compressed import COMPRESSIBLE, compressed_all_gather, compressed_bytes
 from ..._counters import Counters, Hosts
@@ -97,9 +97,11 @@ class AllGather:
             self._counters.count_dense_weights(
                 self._hosts.spread(group), output.nbytes - own.nbytes
             )
-        work: dist.Work | None = self._unit.all_gather(
-            output_tensor=output, input_tensor=own, group=group, async_op=async_op
-        )
+        # On a GPU the call returns at once, and FSDP later lets the compute stream wait.
+        with _steps.waiting() if own.is_cpu else contextlib.nullcontext():
+            work: dist.Work | None = self._unit.all_gather(
+                output_tensor=output, input_tensor=own, group=group, async_op=async_op
+            )
         return work
 
     def _gather(

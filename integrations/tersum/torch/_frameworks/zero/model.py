@@ -81,3 +81,6 @@ class DeepSpeed(Framework):
 
     def advice(self) -> list[str]:
         return _on_leaf_modules(self.module) if is_stage3(self.model) else []
+
+    def label(self) -> str:
+        return f"ZeRO {int(self.model.zero_optimization_stage())}"

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .... import _devices, _patches
+from .... import _devices, _patches, _steps
 from ...._tensors import digests_of
 from ... import _groups, _replicas
 from ..._budget import budget_of
@@ -98,7 +98,8 @@ class _Flat(_Weights):
         is_ours = groups_flat is self._vectors()
         if not is_ours or self._deltas is None:
             self._count_dense(sum(one.nbytes for one in groups_flat) if is_ours else 0)
-            dense(groups_flat, partitioned_param_groups, *more, **named)
+            with _steps.waiting():
+                dense(groups_flat, partitioned_param_groups, *more, **named)
             return
         works = [
             self._deltas.all_gather(f"group {index}", whole.detach(), parts[self._rank].detach())
@@ -156,7 +157,8 @@ class _Handle:
             parameter.ds_status = sharding().ZeroParamStatus.AVAILABLE
             del self._flights[0]
         if self._other is not None:
-            self._other.wait(handle_dependency=handle_dependency)
+            with _steps.waiting():
+                self._other.wait(handle_dependency=handle_dependency)
 
 
 class _Sharded(_Weights):
@@ -234,7 +236,7 @@ class _Sharded(_Weights):
             return dense(parameters, *more, **named)
         flights, left = self._start(parameters, _compute_dtype)
         other = dense(left, *more, **named) if left or not flights else None
-        return _Handle(flights, other) if flights else other
+        return _Handle(flights, other) if flights or self._deltas is None else other
 
     def _gather(
         self,

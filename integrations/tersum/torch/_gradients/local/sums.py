@@ -19,9 +19,10 @@ from torch import Tensor
 from .... import _devices
 from ...._library import Error
 from ...._output import Log
+from ...._units import amount
 from ... import _groups
 from ..._budget import USUAL, Budget
-from ..._counters import Counters, Hosts, amount
+from ..._counters import Counters, Hosts
 from ..._weights.delta import place_of
 from ..pieces import EVERY_RANK, Piece, PieceSums
 from ..rules import Choice

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .... import _devices, _waits
+from .... import _devices, _steps
 from ...._library import WaitingGradient
 from ...._names import present_names, renamed
 from ...._output import warn
@@ -224,7 +224,7 @@ class PieceSums:
         """
         works = {name: self._works[name] for name in names if self._works[name] is not None}
         self._works.update(dict.fromkeys(works))
-        with _waits.counted():
+        with _steps.waiting():
             for work in dict.fromkeys(works.values()):
                 work.wait()
         self._measure({at: self._submitted.pop(at) for name in works for at in self._indices[name]})
@@ -237,7 +237,7 @@ class PieceSums:
         """
         if (pending := self._works[name]) is None:  # It has been waited for.
             return []
-        with _waits.counted():
+        with _steps.waiting():
             states = [self.exchange.set_aside(index) for index in self._indices[name]]
         pending.work.replace_arrays([])
         self._submitted.update(dict.fromkeys(self._indices[name], torch.empty(0, device="cpu")))
