@@ -3,7 +3,7 @@
 
 // The only place where it stands: CMakeLists.txt and pyproject.toml read these three lines.
 #define TERSUM_VERSION_MAJOR 2
-#define TERSUM_VERSION_MINOR 1
+#define TERSUM_VERSION_MINOR 2
 #define TERSUM_VERSION_PATCH 0
 
 namespace tersum {
