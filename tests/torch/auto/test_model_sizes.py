@@ -65,8 +65,53 @@ def check_ddp():
         patch.setenv("TERSUM_DEVICE_CREDIT_BYTES", "3K")
         found = kind_of(model).gradients()
     require(found, small_elements=136, slice_bytes=2 << 20, credit_bytes=3 << 10)
-    double = nn.parallel.DistributedDataParallel(layers().double())
-    require(kind_of(double).gradients(), dtype="float32", small_elements=TRAINED)
+
+
+def check_dtypes(rank):
+    """The fraction that is predicted to stay uncompressed is that of the bytes which are sent."""
+    from tersum.torch import compress
+
+    for kind, dtypes, expected in (
+        ("ddp", [torch.complex64] * 2, 0),
+        ("ddp", [torch.float64] * 2, 1),
+        ("ddp", [torch.complex128, FP32], 4 / 5),
+        ("ddp", [torch.float64, BF16], 4 / 5),
+        ("fsdp2", [torch.float64, FP32], 2 / 3),
+    ):
+        model = Powers(dtypes)
+        if kind == "ddp":
+            model = nn.parallel.DistributedDataParallel(model)
+        else:
+            for module in *model.layers, model:
+                fsdp.fully_shard(module, mesh=dist.init_device_mesh("cpu", (2,)))
+        found = kind_of(model).gradients()
+        assert found.size == 128 * 128 * sum(dtype.itemsize for dtype in dtypes)
+        assert found.small_elements / found.elements == pytest.approx(expected, abs=1e-3)
+        assert found.dtype == ("bfloat16" if BF16 in dtypes else "float32")
+        assert ("float64" in found.dtypes) == (expected > 0)
+        reducer = compress(model, "preset:lean")
+        model().backward()
+        counters = reducer.statistics()
+        dense = found.size if kind == "ddp" else found.size / 2  # A reduce-scatter sends half.
+        saved = (counters["dense_bytes"] - counters["sent_bytes"]) / dense
+        assert 0.7 * (1 - expected) <= saved <= 1 - expected, (kind, dtypes, counters)
+
+
+class Powers(nn.Module):
+    """Has a layer for each dtype, and returns the sum of their squared outputs."""
+
+    def __init__(self, dtypes):
+        super().__init__()
+        self.dtypes = dtypes
+        self.layers = nn.ModuleList(nn.Linear(128, 128, False, dtype=dtype) for dtype in dtypes)
+
+    def forward(self):
+        pairs = zip(self.layers, self.dtypes)
+        return sum(net(torch.randn(128, dtype=dtype)).abs().square().sum() for net, dtype in pairs)
+
+
+def test_each_gradient_counts_by_its_own_dtype():
+    run_ranks(check_dtypes, backend="gloo")
 
 
 def check_fsdp():

@@ -39,9 +39,10 @@ class GradientSizes(NamedTuple):
     on_gpus: bool
     owners_in_flight: float = 1  # the fraction of the ranks that own the gradients in flight
     is_all_reduced: bool = False  # the framework alone would all-reduce them, though scattered
-    dtype: str = "bfloat16"  # that of most of them, or float32 if that cannot be compressed
+    dtype: str = "bfloat16"  # that of most compressed bytes, or float32 if there are none
     hook_factor: float = 1  # the framework alone sends so many times their bytes
-    small_elements: int = 0  # so many stay uncompressed, for their dtype or their small messages
+    # `elements` times the fraction of the bytes that their dtype or small size leaves uncompressed
+    small_elements: int = 0
     tensors: int = 0
     held: int = 0  # the bytes in flight beyond the framework's own, if no budget limits them
     held_locally: int = 0  # the same with local accumulation
@@ -53,6 +54,7 @@ class GradientSizes(NamedTuple):
     parts: Sequence[Part] = ()
     trained_fraction: float = 1  # FSDP1 also reduces zeros for the frozen parts of a module.
     longest_row: int = 0  # elements; no slice of `lean` is smaller than a tile of rows
+    dtypes: Sequence[str] = ()  # all dtypes in which they are sent
 
 
 class WeightSizes(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,6 +28,7 @@ Patches = dict[Patch, Function]
 # part has its weights already.
 OnGather = Callable[[Any, int | None], None]
 Collectives = list[tuple[dist.ProcessGroup, bool]]
+Buffers = list[tuple[int, torch.dtype]]  # the number of elements and the dtype of each
 
 _WINDOW_BYTES = 32 << 20  # FSDP has at most so many in flight, beside the newest gradient.
 
@@ -283,9 +285,9 @@ class Kind:
         trained = (one for one in all_parameters(self.model) if one.requires_grad)
         return [getattr(one, "ds_shape", one.shape) for one in trained]
 
-    def _messages(self, counts: list[int]) -> tuple[list[int], int]:
-        """Returns the elements of each call for gradients of `counts`, and its number of parts."""
-        return counts, 1
+    def _messages(self, gradients: Buffers) -> tuple[Buffers, int]:
+        """Returns the buffer of each call that reduces the gradients, and its number of parts."""
+        return gradients, 1
 
     def _completed(self, found: GradientSizes, counts: list[int], element: float) -> GradientSizes:
         """Returns `found` with what depends on how the framework reduces gradients.
@@ -297,14 +299,21 @@ class Kind:
     def gradients(self) -> GradientSizes:
         """Returns the size of the whole, unsharded model's gradients, and how they are reduced."""
         trained, limits = self._reduced_tensors(), policy.limits()
+        if self.is_replicated:  # DDP sends complex gradients as pairs of real numbers.
+            trained = [(n * (1 + dtype.is_complex), dtype.to_real()) for n, dtype in trained]
         counts = [count for count, _ in trained]
         size = sum(count * dtype.itemsize for count, dtype in trained)
-        element, (messages, parts) = size / max(1, sum(counts)), self._messages(counts)
-        small = sum(one for one in messages if one * element < limits.least_compressed * parts)
-        usual = max(trained, key=lambda one: one[0], default=(0, None))[1]
+        element, (messages, parts) = size / max(1, sum(counts)), self._messages(trained)
+        compressed, total = collections.Counter[torch.dtype](), 0
+        for count, dtype in messages:
+            total += (nbytes := count * dtype.itemsize)
+            if dtype in COMPRESSIBLE and nbytes >= limits.least_compressed * parts:
+                compressed[dtype] += nbytes
+        usual = max(compressed, key=compressed.__getitem__, default=torch.float32)
         found = GradientSizes(sum(counts), size, False, self.gpu() is not None)._replace(
-            small_elements=small if element <= 4 else sum(counts),
-            dtype=str(usual if usual in COMPRESSIBLE else torch.float32).removeprefix("torch."),
+            small_elements=sum(counts) * (total - compressed.total()) // max(1, total),
+            dtype=str(usual).removeprefix("torch."),
+            dtypes=sorted({str(dtype).removeprefix("torch.") for _, dtype in trained}),
             tensors=len(trained),
             slice_bytes=limits.slice_bytes,
             credit_bytes=limits.credit_bytes,

@@ -123,17 +123,16 @@ class Fsdp2Kind(Kind):
         return [one for one in parameters if one.requires_grad and hasattr(one, "placements")]
 
     def _reduced_tensors(self) -> list[tuple[int, torch.dtype]]:
-        """Gives all gradients the dtype that most trainable elements are reduced in."""
-        elements: dict[torch.dtype, int] = collections.defaultdict(int)
+        """Gives each gradient the dtype in which its unit is reduced."""
+        dtypes: dict[torch.Tensor, torch.dtype] = {}
         for unit in units_in(self.model):
-            elements[unit.reduced_dtype()] += unit.shards * _trained_size(unit)
-        dtype = max(elements, key=elements.__getitem__, default=None)
-        return [(one.numel(), dtype or one.dtype) for one in self._reduced_parameters()]
+            dtypes.update(dict.fromkeys(unit.parameters(), unit.reduced_dtype()))
+        return [(one.numel(), dtypes.get(one, one.dtype)) for one in self._reduced_parameters()]
 
-    def _messages(self, counts: list[int]) -> tuple[list[int], int]:
+    def _messages(self, gradients: base.Buffers) -> tuple[base.Buffers, int]:
         units = units_in(self.model)
         parts = max((unit.shards for unit in units), default=1)
-        return [unit.shards * _trained_size(unit) for unit in units], parts
+        return [(unit.shards * _trained_size(unit), unit.reduced_dtype()) for unit in units], parts
 
     def _completed(self, found: GradientSizes, counts: list[int], element: float) -> GradientSizes:
         inner = [unit for child in self.model.children() for unit in units_in(child)]

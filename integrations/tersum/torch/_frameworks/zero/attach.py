@@ -210,8 +210,8 @@ class DeepSpeedKind(Kind):
             if one.requires_grad and (one in partitioned or not partitioned)
         ]
 
-    def _messages(self, counts: list[int]) -> tuple[list[int], int]:
-        return counts, self.model.seq_dp_world_size if is_stage3(self.model) else 1
+    def _messages(self, gradients: base.Buffers) -> tuple[base.Buffers, int]:
+        return gradients, self.model.seq_dp_world_size if is_stage3(self.model) else 1
 
     def _completed(self, found: GradientSizes, counts: list[int], element: float) -> GradientSizes:
         engine = self.model
