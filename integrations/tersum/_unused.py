@@ -27,6 +27,10 @@ _ADVICE = {
     _SUMS: 'it reaches no call of NCCL or Gloo. Use init_process_group("tersum"), or compress the '
     "gradients alone with TERSUM_COMPRESSOR under `python -m tersum.torch`.",
 }
+_FOR_HOROVOD = (
+    "no optimizer uses it. It applies to hvd.DistributedOptimizer() with op=hvd.Average or "
+    "op=hvd.Sum, unless the program passes {} as compression=."
+)
 
 
 def is_lossy(name: str) -> bool:
@@ -49,6 +53,13 @@ def note_exchange(compressor: str | None, rules: object) -> None:
 def note_sums() -> None:
     """Suppresses that warning for TERSUM_SUM_COMPRESSOR: the program has a group that reads it."""
     _settled.add(_SUMS)
+
+
+def note_horovod() -> None:
+    """Makes the warnings explain where the variables apply in a Horovod program."""
+    note_sums()
+    _ADVICE["TERSUM_COMPRESSOR"] = _FOR_HOROVOD.format("its own compressor or spec")
+    _ADVICE["TERSUM_COMPRESSOR_RULES"] = _FOR_HOROVOD.format("its own compressor or fp16")
 
 
 def warn_of_auto(communicator: Any) -> None:

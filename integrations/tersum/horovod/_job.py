@@ -93,7 +93,7 @@ class _Job:
     def __init__(self, communicator):
         self.rank, self.size = communicator.rank, communicator.size
         _environment.check_size(self.size)
-        _unused.note_sums()
+        _unused.note_horovod()
         self.sets = {0: _Set(0, list(range(self.size)), communicator)}
         self.next_set = 1
         host = _settings.variable("TERSUM_HOST_ID") or socket.gethostname()

@@ -83,7 +83,7 @@ def test_a_rank_that_fails_does_not_wait_for_a_checkpoint(tmp_path):
     assert (tmp_path / "result-1.json").exists()
 
 
-def _train(rank, how):
+def _train(rank, how, options=lambda hvd: {}):
     torch.manual_seed(0)
     model = torch.nn.Linear(128, 128)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -95,7 +95,7 @@ def _train(rank, how):
         import tersum.horovod.torch as hvd
 
         hvd.init()
-        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+        optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options(hvd))
     else:
         model = torch.nn.parallel.DistributedDataParallel(model)
     if how == "compress":
@@ -115,6 +115,32 @@ def test_a_compressor_that_nothing_uses_gets_one_warning():
     assert "TERSUM_COMPRESSOR=preset:small is set, but no model uses it" in first[0]
     assert second == []
     assert run_ranks(_train, "compress", environment=SMALL)[0][0] == []
+
+
+def _own_compression(hvd):
+    return {"compression": type("Own", (hvd.Compression.none,), {})}
+
+
+def _own_spec(hvd):
+    return {"compression": hvd.Compression.spec("fp16")}
+
+
+def _adasum(hvd):
+    return {"op": hvd.Adasum}
+
+
+@pytest.mark.ci(only=["_own_compression"])
+@pytest.mark.parametrize("options", [_own_compression, _own_spec, _adasum])
+def test_under_horovod_the_warning_names_the_arguments_that_exclude_the_variable(options):
+    root = {"TERSUM_ROOT": f"127.0.0.1:{free_port()}", "TERSUM_SECRET": "of this test"}
+    (said,) = run_ranks(_train, "horovod", options, environment={**SMALL, **root})[0][0]
+    assert "TERSUM_COMPRESSOR=preset:small is set, but no optimizer uses it" in said
+    assert "compression=" in said and "op=" in said and "DDP" not in said
+
+
+def test_horovod_does_not_warn_of_the_variable_on_a_rank_that_sends_nothing():
+    root = {"TERSUM_ROOT": f"127.0.0.1:{free_port()}", "TERSUM_SECRET": "of this test"}
+    assert run_ranks(_train, "horovod", hosts="a", environment={**SMALL, **root})[0][0] == []
 
 
 def test_horovods_optimizer_follows_the_variable():

@@ -10,7 +10,7 @@ import torch
 
 from tersum import _patches, _torch_private
 from tersum._tensors import as_real, digest_of_replica, store
-from tersum._unused import is_lossy, warn_of_auto, watch
+from tersum._unused import is_lossy, note_exchange, warn_of_auto, watch
 
 from .. import _job
 from .._compression import is_overruled
@@ -303,6 +303,8 @@ def DistributedOptimizer(optimizer, named_parameters=None, compression=Compressi
             compression = Spec("")
         elif compression is Compression.none and op in (Average, Sum):
             warn_of_auto(_job.job().sets[0].communicator)
+        if isinstance(compression, Spec):  # also on a rank that sends nothing, as outside the process set
+            note_exchange(compression.text, None)
         result = _made_of(optimizer, _DistributedOptimizer)
         result._begin(named_parameters, compression, backward_passes_per_step, op, gradient_predivide_factor, groups,
                       sparse_as_dense, process_set)
