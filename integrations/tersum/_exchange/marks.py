@@ -15,8 +15,9 @@ LACKS_MARK = (
 
 
 DROPS_STATE = (
-    "tersum: this model goes on without error feedback, and may send more bytes, because %s. "
-    "preset:lean suits any loop"
+    "tersum: this model goes on without error feedback, because %s. An unbiased compressor such as "
+    "preset:small keeps its bit width, and a biased one such as top-k is replaced by at least 8 "
+    "bits per element. preset:lean needs no error feedback, so it works with any training loop"
 )
 
 

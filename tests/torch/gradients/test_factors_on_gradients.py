@@ -57,7 +57,8 @@ def varies(rank, kind):
 @pytest.mark.parametrize("kind", ["ddp", "overlap", "momentum", "fsdp2", "original"])
 def test_a_token_count_does_not_scale_the_residual(job, device, capfd, kind):
     job(varies, kind, backend="gloo" if device == "cpu" else "tersum")
-    assert capfd.readouterr().err.count(LINE) == 1
+    logged = capfd.readouterr().err
+    assert logged.count(LINE) == logged.count("divide the loss instead") == 1
 
 
 def stays(rank):

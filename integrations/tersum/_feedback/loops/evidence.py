@@ -34,7 +34,10 @@ class Reason(enum.Enum):
     BY_HAND = "the weights change after a backward pass, but not by an optimizer step on it"
     TOO_MANY = "the gradients of several backward passes are added up, and then cleared"
     NO_ROOM = "several backward passes are added up, and a host has no room to copy the residuals"
-    RESCALED = "the program multiplies .grad by a factor that varies between steps"
+    RESCALED = (
+        "the program multiplies .grad by a factor that varies between steps (to keep error "
+        "feedback, divide the loss instead)"
+    )
 
 
 def _is_readable(weight: Tensor) -> bool:

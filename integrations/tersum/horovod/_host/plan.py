@@ -419,7 +419,8 @@ class _TapePlan(Plan):
             )
         part.exchange.drop_state()
         if self._options.process_set.rank() == 0:
-            logging.getLogger("tersum").warning(DROPS_STATE, self._REASON)
+            remedy = "to keep error feedback, pass compression=hvd.Compression.spec() to the tape"
+            logging.getLogger("tersum").warning(DROPS_STATE, f"{self._REASON} ({remedy})")
 
 
 _of_tapes: dict[tuple[object, ...], Plan] = {}
