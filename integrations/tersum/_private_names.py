@@ -37,7 +37,8 @@ NAMES = {
     # Tensors and autograd
     "torch": "_disable_dynamo",
     "torch._C": """
-        DisableTorchFunctionSubclass _DisableFuncTorch _current_graph_task_id _storage_Use_Count""",
+        DisableTorchFunctionSubclass _DisableFuncTorch _current_autograd_node
+        _current_graph_task_id _storage_Use_Count""",
     "torch._C:_ImperativeEngine": "queue_callback",
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _typed_storage _version",
     "torch.serialization": "_legacy_save _save",

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.hooks import unserializable_hook
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from . import _torch_private
 from ._arrays import Array
@@ -192,14 +192,16 @@ def sparse_on(
 class GradientHook:
     """A post-accumulate hook that runs after the program's own, even those registered later.
 
-    The program's hooks then see and edit the local gradient before it is sent, as under DDP. A hook
-    on the AccumulateGrad node would do that too, but Module.to() replaces that node.
+    The program's hooks on the parameter and on its AccumulateGrad node then see and edit the local
+    gradient before it is sent. A permanent hook on that node would not survive Module.to().
     """
 
     def __init__(self, parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
         """Calls hook(parameter) after each accumulation. The parameter may be frozen at present."""
+        self._hook = hook
+        self._on_node: RemovableHandle | None = None
         with trainable(parameter):
-            self._after = parameter.register_post_accumulate_grad_hook(hook)
+            self._after = parameter.register_post_accumulate_grad_hook(self._after_accumulation)
             self._before = parameter.register_hook(unserializable_hook(lambda _: self._move_last()))
 
     @property
@@ -214,8 +216,30 @@ class GradientHook:
             # Autograd reads the underlying dict, whose order move_to_end() does not change.
             hooks[self._after.id] = hooks.pop(self._after.id)
 
+    def _after_accumulation(self, parameter: torch.Tensor) -> None:
+        """Calls the hook, or defers it if the AccumulateGrad node has hooks, which run later."""
+        self._leave_node()  # An exception in one of them may have left it there.
+        if (node := _torch_private.running_accumulator(parameter)) is not None:
+
+            def after_node(*_: Any) -> None:
+                self._leave_node()
+                self._hook(parameter)
+
+            self._on_node = handle = node.register_hook(after_node)
+            if len(handle.hooks_dict_ref()) > 1:
+                return
+            self._leave_node()  # Autograd has already decided not to run this node's hooks.
+        self._hook(parameter)
+
+    def _leave_node(self) -> None:
+        """Removes the deferred call from the AccumulateGrad node, if there is one."""
+        if self._on_node is not None:
+            self._on_node.remove()
+            self._on_node = None
+
     def remove(self) -> None:
         """Removes the hook."""
+        self._leave_node()
         self._before.remove()
         self._after.remove()
 

@@ -243,6 +243,12 @@ def backward_pass() -> int:
     return int(torch._C._current_graph_task_id())
 
 
+def running_accumulator(parameter: torch.Tensor) -> Any:
+    """Returns the parameter's AccumulateGrad node if this thread is executing it, or else None."""
+    node = torch._C._current_autograd_node()
+    return node if getattr(node, "variable", None) is parameter else None
+
+
 def version_of(tensor: torch.Tensor) -> int:
     """Returns a counter that grows with each in-place change of the tensor, its base or a view."""
     return tensor._version

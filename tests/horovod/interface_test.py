@@ -112,8 +112,12 @@ class Optimizer(unittest.TestCase):
         def clamp(parameter):
             parameter.grad.clamp_(-0.05, 0.05)
 
-        for parameter in self.model.parameters():
+        parameters, nodes = list(self.model.parameters()), []
+        for parameter in parameters[::2]:
             parameter.register_post_accumulate_grad_hook(clamp)
+        for parameter in parameters[1::2]:
+            nodes.append(torch.autograd.graph.get_gradient_edge(parameter).node)
+            nodes[-1].register_hook(lambda *_, parameter=parameter: clamp(parameter))
         for step in 1, 2:
             before = self.copies()
             every = zip(*(gradients_of(self.model, rank) for rank in range(SIZE)))

@@ -81,6 +81,32 @@ def test_a_gradient_hook_follows_later_hooks_and_outlives_a_change_of_dtype():
     assert seen == [2]
 
 
+def test_a_gradient_hook_follows_the_hooks_of_the_accumulator_even_after_an_error_in_them():
+    parameter, seen, errors = nn.Parameter(torch.ones(1)), [], []
+    _tensors.GradientHook(parameter, lambda one: seen.append(one.grad.item()))
+    node = torch.autograd.graph.get_gradient_edge(parameter).node
+
+    def backward():
+        parameter.grad = None
+        (3 * parameter).sum().backward()
+
+    def clamp(*_):
+        if errors:
+            raise errors.pop()
+        parameter.grad.clamp_(max=2)
+
+    backward()
+    handle = node.register_hook(clamp)
+    backward()
+    errors.append(ZeroDivisionError())
+    with pytest.raises(ZeroDivisionError):
+        backward()
+    backward()
+    handle.remove()
+    backward()
+    assert seen == [3, 2, 2, 3]
+
+
 def test_a_guard_sees_keywords_and_leaves_subclasses_and_earlier_guards_alone():
     gradient, subclass, calls = torch.ones(1), nn.Parameter(torch.ones(1)), []
     _tensors.guard(gradient, lambda: (_tensors.release(gradient), gradient.fill_(5)))
