@@ -66,3 +66,8 @@ def optimizers_of(parameters: Iterable[torch.Tensor], optimizers: Iterable[Any])
     found = [one for one in optimizers if not own.isdisjoint(parameters_of(one))]
     inside = {id(value) for one in found for value in vars(one).values()}
     return [one for one in found if id(one) not in inside]
+
+
+def is_private(parameter: Any) -> bool:
+    """Returns whether Opacus trains the parameter. Every DPOptimizer sets this attribute on it."""
+    return hasattr(parameter, "summed_grad")

@@ -90,3 +90,19 @@ def refusals(rank):
 
 def test_compress_refuses_a_lossy_spec_before_and_after_make_private():
     run(refusals)
+
+
+def with_lossy_sums(rank):
+    import tersum.torch  # noqa: F401  It registers the backend.
+
+    dist.init_process_group("tersum")
+    for mode in "hooks", "ghost_fsdp":
+        model = network(mode)
+        before = train(model, torch.optim.SGD(model.parameters(), 0.1), nn.CrossEntropyLoss())
+        with pytest.raises(ValueError, match=f"TERSUM_SUM_COMPRESSOR.*{PRIVACY}"):
+            train(*made_private(model, mode))
+        assert torch.equal(flat(model), before)
+
+
+def test_a_compressor_for_all_sums_is_refused_before_the_first_private_update():
+    run(with_lossy_sums, backend=None, environment={"TERSUM_SUM_COMPRESSOR": LEAN})

@@ -8,7 +8,7 @@ import os
 import sys
 from typing import Any
 
-from ... import _patches, _sums
+from ... import _optimizers, _patches, _sums
 from ..._unused import is_lossy, note_sums
 from .._build import load
 from .._groups import job_name
@@ -43,6 +43,27 @@ def _exempt_frameworks() -> None:
             patch.add(_exactly)
 
 
+def _refuse_private_step(optimizer: Any, *_: Any) -> None:
+    """Raises ValueError before an optimizer that Opacus wraps changes any weight.
+
+    No mode of Opacus is safe with lossy sums. Even before its own all-reduce only rank 0 adds
+    noise, so the other ranks' clipped sums would be rounded without it.
+    """
+    if "opacus.optimizers" not in sys.modules:
+        return
+    if any(map(_optimizers.is_private, _optimizers.parameters_of(optimizer))):
+        raise ValueError(
+            "TERSUM_SUM_COMPRESSOR compresses clipped gradients before Opacus adds its noise, "
+            "which would break the model's differential privacy guarantee. Unset that variable"
+        )
+
+
+@functools.cache
+def _protect_private_training() -> None:
+    """Checks every later optimizer step of this process for Opacus."""
+    _patches.BEFORE_STEP.add(_refuse_private_step, only_looks=True)
+
+
 def create(options: Any) -> Any:
     """Returns the C++ backend "tersum" for a new process group.
 
@@ -57,6 +78,7 @@ def create(options: Any) -> Any:
     note_sums()
     if is_lossy("TERSUM_SUM_COMPRESSOR"):
         _exempt_frameworks()
+        _protect_private_training()
     store, rank, size = options.store, options.group_rank, options.group_size
     name, ranks, timeout = options.group_id, options.global_ranks_in_group, options.timeout
     seconds = timeout.total_seconds() if hasattr(timeout, "total_seconds") else timeout

@@ -38,8 +38,7 @@ def is_at_risk(model: Any, choice: Choice) -> bool:
     """
     if "opacus.optimizers" not in sys.modules or choice.is_dense:
         return False
-    # Every DPOptimizer gives its parameters this attribute when it is constructed.
-    private = [one for one in all_parameters(model) if hasattr(one, "summed_grad")]
+    private = list(filter(_optimizers.is_private, all_parameters(model)))
     if not private:
         return False
     if not framework_of(model).is_replicated or choice.can_keep_state:
