@@ -130,6 +130,7 @@ class Stage3(Engine):
             self.partitions.local_trial = "passed"
             return
         self._local, self.partitions.local_trial = None, ""
+        self.partitions.local_trial_failed = True
         self._local_memory.close()
         if self._backend.rank() == 0:
             Log().warning(
