@@ -146,6 +146,8 @@ def _verdict_lines(setup: Setup, summary: Summary, notes: Sequence[str]) -> list
         tips = [_straggler_tip(summary)]
     elif verdict == "network-bound":
         tips = [*notes, *_network_tips(setup, summary)]
+        if summary.slowest_rank >= 0 and 4 * summary.straggler_seconds > summary.seconds:
+            tips.insert(1, _straggler_tip(summary))
     else:
         tips = ["There is nothing to tune in Tersum"]
     return [f"{verdict}. {tips[0]}", *tips[1:2]]

@@ -36,12 +36,16 @@ class Entry(NamedTuple):
     spec: str  # It is "" unless it differs from that of the entry before.
 
 
+def _source_of(holder: Attachment | Gatherer) -> Any:
+    """Returns the Source of a model, or None under sync() and after it has been closed."""
+    if isinstance(holder, CompressAttachment) and not holder.handle.is_closed:
+        return holder.listener.source
+    return holder._source if isinstance(holder, Gatherer) else None
+
+
 def _counters_of(holder: Attachment | Gatherer) -> Counter[str]:
     """Returns what a model has sent so far. Unlike statistics(), it waits for no gradient."""
-    source = holder._source if isinstance(holder, Gatherer) else None
-    if isinstance(holder, CompressAttachment) and not holder.handle.is_closed:
-        source = holder.listener.source
-    if source is None:
+    if (source := _source_of(holder)) is None:
         return Counter(holder.statistics())  # That of sync() or of a closed model never waits.
     return Counter(source.counters.read(0, source.exchanges()))
 
@@ -56,7 +60,9 @@ def _spec_of(holder: Attachment | Gatherer) -> str:
     further = {"rules": options.written_rules}
     if not holder.is_replicated:
         further["weights"] = _weights.spec_of(options.weights)
-        further["accumulation"] = local.spec_of(options.accumulation)
+        source = _source_of(holder)
+        if source is None or not source.local_trial_failed:
+            further["accumulation"] = local.spec_of(options.accumulation)
     named = [f"{name} {value}" for name, value in further.items() if value.strip("; ")]
     return ", ".join([options.choice.spec or NONE, *named])
 

@@ -57,7 +57,6 @@ class Partitions(Takeover, Source):
     # TERSUM_AUTO sets "pending" if it turns on local accumulation. ZeRO 3 then starts that only
     # after a step in which no rank has accessed its local gradients early, and sets "passed".
     local_trial: Literal["", "pending", "passed"] = ""
-    local_trial_failed = False  # Every micro-batch is reduced, whatever the options say.
 
     def __init__(self, sums: Sequence[PieceSums], group: dist.ProcessGroup | None) -> None:
         """Stores its arguments, without communication.

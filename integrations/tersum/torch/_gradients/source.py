@@ -48,6 +48,7 @@ class Source(abc.ABC):
     outside_backends: Sequence[Backend] = ()  # These reach the model's tensor-parallel ranks.
     overlap: Any = None  # the Overlap that defers optimizer updates, after overlap()
     applied_steps: int | None = None  # `steps` at the last update, if the framework makes that
+    local_trial_failed = False  # Every micro-batch is reduced, whatever `accumulation` says.
     listener: Callable[[], Any] = staticmethod(lambda: None)  # a weak reference to its StepListener
     check_pass: Callable[[], None] = staticmethod(lambda: None)  # It may refuse to send gradients.
 
