@@ -132,27 +132,18 @@ Advice advise(const std::vector<Forecast>& forecasts, const Config& config, bool
                 .dense_ms = step_ms(dense),
                 .sizes = chosen.barrier.options};
   advice.settings = settings_for(advice.compressor, chosen.barrier.options, config);
+  advice.by_layer_ms = in_milliseconds(chosen.by_layer.prediction.iteration);
+  advice.by_layer_settings = settings_for(advice.compressor, chosen.by_layer.options, config);
   if (forecasts.size() == 1) {
-    advice.reason =
-        "dense: no compressor is allowed, and a step takes " + in_ms(step_ms(dense)) + " ms.";
+    advice.reason = "no compression, because no compressor is set. A step takes " +
+                    in_ms(step_ms(dense)) + " ms.";
   } else if (&chosen == &dense) {
-    advice.reason = "dense: compression would save " + in_ms(step_ms(dense) - weighed_ms(fastest)) +
-                    " ms of " + in_ms(step_ms(dense)) + ".";
+    advice.reason = "no compression, because it would save only " +
+                    in_ms(step_ms(dense) - weighed_ms(fastest)) + " ms of a step's " +
+                    in_ms(step_ms(dense)) + " ms.";
   } else {
     advice.reason = chosen.cost.compressor + ": a step takes " + in_ms(step_ms(chosen)) +
-                    " ms in place of " + in_ms(step_ms(dense)) + ".";
-  }
-  advice.text = advice.reason;
-  if (!advice.settings.empty()) advice.text += " Set" + listed(advice.settings) + ".";
-  const double by_layer_ms = in_milliseconds(chosen.by_layer.prediction.iteration);
-  if (by_layer_ms < kWorthIt * step_ms(chosen)) {
-    const auto settings = settings_for(advice.compressor, chosen.by_layer.options, config);
-    advice.text +=
-        " If each layer waits for its own gradients (tersum.torch.overlap): " + in_ms(by_layer_ms) +
-        " ms";
-    if (settings != advice.settings)
-      advice.text += settings.empty() ? ", without these settings" : ", with" + listed(settings);
-    advice.text += ".";
+                    " ms instead of " + in_ms(step_ms(dense)) + " ms.";
   }
   return advice;
 }

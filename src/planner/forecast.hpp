@@ -36,12 +36,15 @@ std::vector<Forecast> forecast(const std::vector<scheduler::LayerCost>& layers,
                                const std::vector<ExchangeCost>& costs, const Config& config);
 
 struct Advice {
-  /// For a person, in one or two sentences; the first is also alone.
-  std::string text = {}, reason = {};
+  /// One sentence that names the choice and its effect.
+  std::string reason = {};
   std::string compressor = {};
   /// What to set, "NAME=value"; none if all is well as it is.
   std::vector<std::string> settings = {};
   double step_ms = 0, dense_ms = 0;
+  /// The step time and the settings if each layer waits only for its own gradients.
+  double by_layer_ms = 0;
+  std::vector<std::string> by_layer_settings = {};
   /// The best sizes of buckets, slices and credit.
   scheduler::SimulationOptions sizes = {};
 };

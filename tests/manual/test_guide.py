@@ -27,8 +27,9 @@ def shell(script, folder, **more):
 
 
 def check_the_plan(output):
-    assert re.search(r"^tersum +[\d.]+ +[\d.]+$", output, re.M), output
-    assert "TERSUM_COMPRESSOR=preset:lean" in output.splitlines()[-1]
+    assert "is network-bound" in output.splitlines()[0], output
+    for variable in "TERSUM_AUTO", "TERSUM_COMPRESSOR":
+        assert f"{variable}=preset:lean" in output.splitlines()[-1]
 
 
 def check_the_first_job(output):

@@ -32,7 +32,7 @@ Advice advice_for(const std::vector<ExchangeCost>& costs, Config config = {}) {
 TEST(Advice, IsToLeaveGradientsAloneWhereNothingWouldBeSaved) {
   const Advice advice = advice_for({cost("none", 0.01), cost("qint", 0.001)});
   EXPECT_EQ(advice.compressor, "none");
-  EXPECT_THAT(advice.text, HasSubstr("dense: compression would save"));
+  EXPECT_THAT(advice.reason, HasSubstr("no compression, because it would save only"));
   EXPECT_THAT(advice.settings, ElementsAre());
 }
 
@@ -50,12 +50,13 @@ TEST(Advice, NamesOnlySettingsThatWouldChange) {
   config.compressor = "qint";
   const Advice advice = advice_for({cost("none", 5), cost("qint", 0.01)}, config);
   EXPECT_EQ(advice.compressor, "qint");
-  EXPECT_THAT(advice.text, Not(HasSubstr("TERSUM_COMPRESSOR")));
+  EXPECT_THAT(listed(advice.settings), Not(HasSubstr("TERSUM_COMPRESSOR")));
 }
 
 TEST(Advice, TellsWhatLayersThatWaitForThemselvesWouldSave) {
-  EXPECT_THAT(advice_for({cost("none", 1)}).text, HasSubstr("tersum.torch.overlap"));
-  EXPECT_THAT(advice_for({cost("none", 0.01)}).text, Not(HasSubstr("tersum.torch.overlap")));
+  const Advice slow = advice_for({cost("none", 1)}), fast = advice_for({cost("none", 0.01)});
+  EXPECT_LT(slow.by_layer_ms, kWorthIt * slow.step_ms);
+  EXPECT_GT(fast.by_layer_ms, kWorthIt * fast.step_ms);
 }
 
 TEST(Advice, NamesTheCreditThatLetsUrgentDenseGradientsPassSooner) {
@@ -68,7 +69,7 @@ TEST(Advice, NamesTheCreditThatLetsUrgentDenseGradientsPassSooner) {
   EXPECT_GE(forecasts[1].by_layer.options.scheduler.credit_bytes, 8u << 20);
   const Advice advice = advise(forecasts, config);
   EXPECT_THAT(advice.settings, ElementsAre());
-  EXPECT_THAT(advice.text, testing::EndsWith(" ms, with TERSUM_CREDIT_BYTES=4M."));
+  EXPECT_THAT(advice.by_layer_settings, ElementsAre("TERSUM_CREDIT_BYTES=4M"));
 }
 
 TEST(Advice, IsTheWidestLeanThatIsAsFastInAnyOrder) {

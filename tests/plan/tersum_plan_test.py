@@ -53,9 +53,9 @@ class Plan(unittest.TestCase):
         ElementTree.parse(self.folder / "plan.svg")
 
     def test_ranks_measure_their_own_network(self):
-        process = run(TERSUM_RUN, "-n", 2, "--no-prefix", "--", TERSUM_PLAN, self.trace, "-c", "qint:bits=4+ef")
+        process = run(TERSUM_RUN, "-n", 2, "--no-prefix", "--", TERSUM_PLAN, self.trace, "-c", "qint:bits=4+ef", "--schedules")
         self.assertEqual(process.returncode, 0, process.stderr)
-        self.assertIn("# 2 ranks, measured", process.stdout)
+        self.assertIn("# 2 ranks at a measured", process.stdout)
         self.assertIn("tersum by layer", process.stdout)
 
     def test_each_compressor_is_replayed(self):
@@ -68,12 +68,12 @@ class Plan(unittest.TestCase):
 
     def test_errors_name_the_remedy(self):
         for command, text in ((["no-such-file.csv", "--gbit", 1], "cannot read no-such-file.csv"),
-                              ([self.trace], "give --ranks and --gbit"),
+                              ([self.trace], "pass --ranks and --gbit"),
                               (["-c", "topkk", self.trace, "--gbit", 1], "topk")):
             process = run(TERSUM_PLAN, *command)
             self.assertEqual(process.returncode, 1)
             self.assertIn(text, process.stderr)
-        self.assertIn("nan is no number", run(TERSUM_PLAN, self.trace, "--gbit", "nan").stderr)
+        self.assertIn("nan is not a number", run(TERSUM_PLAN, self.trace, "--gbit", "nan").stderr)
 
 
 if __name__ == "__main__":

@@ -101,7 +101,7 @@ def test_without_evidence_it_says_so_and_stays_dense(plan, optimizer):
 def test_without_an_optimizer_a_method_must_train_with_all(plan):
     found = plan(USUAL + "adamw,sync,diloco,4,3,1000,2,2,500\n")
     assert (found["advice"]["compressor"], found["advice"]["sync"]) == (SMALL, None)
-    assert found["optimizer"] is None and "Give --optimizer" in found["advice"]["text"]
+    assert found["optimizer"] is None and "Pass --optimizer" in found["advice"]["text"]
     found = plan(USUAL + "muon,compressor,preset:small,4,3,1000,2.1,2,\n")
     assert found["advice"]["compressor"] == "none"
 
@@ -179,9 +179,10 @@ def test_a_sync_preset_is_advised_where_it_pays(plan, output, tmp_path):
     assert (fast["compressor"], fast["sync"]) == ("none", None)
 
     text = output(rows, "--optimizer", "adamw", "--svg", tmp_path / "plan.svg").stdout
-    assert text == output(rows, "--optimizer", "adamw").stdout
-    *table, advice = text.splitlines()
+    advice = " ".join(text.splitlines())
     assert advice == slow["advice"]["text"]
+    *table, _, action = output(rows, "--optimizer", "adamw", "--schedules").stdout.splitlines()
+    assert action == slow["advice"]["action"]
     specs = [one["spec"] for one in slow["ranking"]]
     assert [line.split()[1] for line in table[-len(specs) :]] == specs
     assert advice in "".join(ElementTree.parse(tmp_path / "plan.svg").getroot().itertext()).replace(

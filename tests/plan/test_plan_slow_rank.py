@@ -56,14 +56,14 @@ def test_a_slow_rank_is_named_in_place_of_a_lossy_method(plan, computing, waits_
     assert min(one["step_ms"] for one in found["ranking"]) >= 300
     advice = found["advice"]
     assert (advice["compressor"], advice["sync"]) == ("none", None)
-    assert f"rank {slow} computes for 300 ms" in advice["text"]
+    assert f"Rank {slow} computes for 300 ms" in advice["text"]
     assert "TERSUM_COMPRESSOR" not in advice["text"] + "".join(advice["settings"])
 
 
 def test_a_link_that_costs_more_than_the_slow_rank_still_gets_a_compressor(plan):
     found = plan(timeline([(10, 300)] * 6), "-c", "preset:lean", "--sync", "none", gbit=0.5)
     assert found["advice"]["compressor"] == "preset:lean" and found["advice"]["step_ms"] > 300
-    assert "rank 1 computes for 300 ms" in found["advice"]["text"]
+    assert "Rank 1 computes for 300 ms" in found["advice"]["text"]
 
 
 @pytest.mark.parametrize(

@@ -55,8 +55,8 @@ void add_candidates(Shortlist& list, MethodKind kind, const std::vector<std::str
     if (is_sync ? spec == "none" : identity_of(kind, spec) == "none") continue;
     if (is_sync && !can_forecast(SyncPlan(spec)))
       throw Error(Code::InvalidArgument,
-                  "--sync " + spec + ": only rounds of all ranks can be predicted, as those of " +
-                      "diloco; tersum-compare --sync measures the others");
+                  "--sync " + spec + ": the planner predicts only rounds of all ranks, as in " +
+                      "diloco. Measure other methods with tersum-compare --sync");
     add(spec);
   }
   if (!named.empty() || !takes_from_evidence) return;
@@ -70,13 +70,20 @@ void add_candidates(Shortlist& list, MethodKind kind, const std::vector<std::str
 
 }  // namespace
 
-Shortlist shortlist(const Wishes& wishes) {
+Shortlist shortlist(const Wishes& wishes, const std::string& current) {
   Shortlist list;
   const std::vector<Training> trainings = read_trainings(wishes.evidence, list.left_out);
   if (!wishes.optimizer.empty()) list.optimizer = optimizer_named(wishes.optimizer, trainings);
   // Our own tables have dozens of compressors, most of them with one seed.
   add_candidates(list, MethodKind::Compressor, wishes.compressors, trainings,
                  !wishes.evidence.empty());
+  const auto is_current = [&](const Candidate& candidate) {
+    return identity_of(candidate.kind, candidate.spec) == identity_of(candidate.kind, current);
+  };
+  if (!current.empty() && std::ranges::none_of(list.candidates, is_current))
+    list.candidates.push_back(
+        {MethodKind::Compressor, current, false,
+         find_evidence(trainings, MethodKind::Compressor, current, list.optimizer)});
   add_candidates(list, MethodKind::Sync, wishes.syncs, trainings, true);
   return list;
 }

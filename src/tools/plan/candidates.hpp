@@ -1,4 +1,4 @@
-// Which methods the planner weighs.
+// The methods that the planner compares.
 #pragma once
 
 #include <string>
@@ -25,6 +25,7 @@ struct Shortlist {
 
 /// The named methods of each kind; without any, the usual ones and those that the evidence shows to
 /// train. Error InvalidArgument for a wrong optimizer, spec or file.
-Shortlist shortlist(const Wishes& wishes);
+/// `current` is the compressor of a recorded job, which is added unless it is empty.
+Shortlist shortlist(const Wishes& wishes, const std::string& current = "");
 
 }  // namespace tersum::tools

@@ -18,7 +18,7 @@ using planner::in_ms;
 
 constexpr const char *kDense = "#d55e00", *kAdvised = "#0072b2", *kOther = "#c8c8c8";
 constexpr const char *kInk = "#333333", *kGrid = "#e8e8e8", *kSlowRank = "#e69f00";
-constexpr double kMargin = 20, kTop = 70, kPlotWidth = 480, kNotesWidth = 195, kRow = 26, kBar = 16;
+constexpr double kMargin = 20, kTop = 70, kPlotWidth = 480, kNotesWidth = 240, kRow = 26, kBar = 16;
 constexpr double kLetter = 6.4, kLine = 17;  // of text
 
 struct Bar {
@@ -36,7 +36,7 @@ std::vector<Bar> bars_of(const Report& report) {
     const std::string& spec = forecast.cost.compressor;
     bars.push_back({spec, in_milliseconds(forecast.barrier.prediction.iteration),
                     in_milliseconds(forecast.by_layer.prediction.iteration), bars.empty(),
-                    ranking.sync.empty() && spec == ranking.advice.compressor});
+                    ranking.sync.empty() && spec == ranking.choice.compressor});
   }
   for (const Candidate& one : ranking.candidates) {
     if (one.kind == MethodKind::Sync)
@@ -101,8 +101,8 @@ void draw_bar(Picture& picture, const Plot& plot, const Bar& bar, double middle)
     picture.circle(plot.x(*bar.by_layer_ms), middle, 4, "white");
     picture.circle(plot.x(*bar.by_layer_ms), middle, 3, kInk);
   }
-  const std::string note =
-      in_ms(bar.ms) + " ms" + (bar.is_dense ? ", dense" : "") + (bar.is_advised ? ", advised" : "");
+  const std::string note = in_ms(bar.ms) + " ms" + (bar.is_dense ? ", uncompressed" : "") +
+                           (bar.is_advised ? ", advised" : "");
   picture.text(plot.x(std::max(bar.ms, bar.by_layer_ms.value_or(0))) + 9, middle + 4, note,
                bar.is_dense || bar.is_advised ? 13 : 10);
 }
@@ -120,9 +120,9 @@ void draw_legend(Picture& picture, const Plot& plot, const Report& report, doubl
   };
   const double compute_ms = in_milliseconds(report.forecasts.front().barrier.prediction.compute);
   const std::optional<SlowestRank>& slow = report.ranking.slow_rank;
-  if (!slow) return mark(compute_ms, kInk, "computing alone");
-  mark(compute_ms, kSlowRank, "computing on the slow rank " + std::to_string(slow->rank));
-  mark(slow->usual_ms, kInk, "computing on the median rank");
+  if (!slow || slow->rank < 0) return mark(compute_ms, kInk, "compute time");
+  mark(compute_ms, kSlowRank, "compute time of rank " + std::to_string(slow->rank));
+  mark(slow->usual_ms, kInk, "compute time of a typical rank");
 }
 
 }  // namespace
@@ -131,12 +131,12 @@ void write_chart(const Report& report, const std::string& path) {
   const std::vector<Bar> bars = bars_of(report);
   const Plot plot = plot_for(bars);
   const double width = plot.left + kPlotWidth + kNotesWidth;
-  const std::vector<std::string> advice = lines_of(
-      report.ranking.advice.text, static_cast<std::size_t>((width - 2 * kMargin) / kLetter));
+  const std::vector<std::string> advice =
+      lines_of(report.advice.text(), static_cast<std::size_t>((width - 2 * kMargin) / kLetter));
   const double legend = plot.bottom + 42;
 
   Picture picture(width, legend + 24 + kLine * static_cast<double>(advice.size()));
-  picture.text(kMargin, 28, "Milliseconds a step: " + report.trace, 16);
+  picture.text(kMargin, 28, "Step time in milliseconds: " + report.trace, 16);
   picture.text(kMargin, 47, report.network);
   draw_axis(picture, plot);
   for (std::size_t i = 0; i < bars.size(); ++i)

@@ -10,7 +10,6 @@
 namespace tersum::tools {
 namespace {
 
-using planner::in_ms;
 using planner::kWorthIt;
 
 bool may_advise(const Candidate& candidate, const std::string& optimizer) {
@@ -40,32 +39,9 @@ const Training& decisive(const Finding& finding) {
   });
 }
 
-std::string outcome_of(const Finding& finding, const std::string& optimizer) {
-  if (finding.verdict == Verdict::Unknown) {
-    const bool lacks_dense = !optimizer.empty() && !finding.trainings.empty();
-    return lacks_dense ? "has no dense training " + with_optimizer(optimizer) + " to compare with"
-                       : "has no evidence " + with_optimizer(optimizer);
-  }
-  const Training& training = decisive(finding);
-  const std::string with = " " + with_optimizer(training.optimizer);
-  if (std::isinf(training.loses_percent)) return "diverges" + with;
-  return fmt::format("ends {:.1f} % {} than dense{}", std::abs(training.loses_percent),
-                     training.loses_percent < 0 ? "better" : "worse", with) +
-         (finding.verdict == Verdict::FallsShort ? " and misses its target" : "");
-}
-
-/// What is known of a method that is advised.
-std::string evidence_sentence(const Candidate& chosen, const std::string& optimizer) {
-  if (chosen.spec == "none") return "";
-  const std::string evidence = describe_evidence(chosen.finding, optimizer);
-  if (chosen.finding.verdict == Verdict::Trains) return " Evidence: it " + evidence + ".";
-  return " Caution: it is advised only because you named it, and " + evidence + ".";
-}
-
-/// Of the methods that would have been advised for their speed alone, the fastest of each verdict.
-std::string passed_over(const std::vector<Candidate>& candidates, double advised_ms,
-                        const std::string& optimizer) {
-  std::string text;
+std::vector<Candidate> rejected_among(const std::vector<Candidate>& candidates, double advised_ms,
+                                      const std::string& optimizer) {
+  std::vector<Candidate> rejected;
   for (const Verdict verdict : {Verdict::Loses, Verdict::FallsShort, Verdict::Unknown}) {
     const Candidate* fastest = nullptr;
     for (const Candidate& candidate : candidates) {
@@ -73,12 +49,9 @@ std::string passed_over(const std::vector<Candidate>& candidates, double advised
           candidate.step_ms < (fastest != nullptr ? fastest->step_ms : kWorthIt * advised_ms))
         fastest = &candidate;
     }
-    if (fastest == nullptr) continue;
-    text += (text.empty() ? " Not advised: " : "; ") + fastest->spec + " (" +
-            in_ms(fastest->step_ms) + " ms) " + outcome_of(fastest->finding, optimizer);
+    if (fastest != nullptr) rejected.push_back(*fastest);
   }
-  if (text.empty()) return text;
-  return text + (optimizer.empty() ? ". Give --optimizer for advice that fits yours." : ".");
+  return rejected;
 }
 
 /// The first plan for sync() that comes within 5 % of the soonest, if that beats `rival` by as much.
@@ -91,7 +64,8 @@ const Candidate* best_sync(const std::vector<Candidate>& candidates, const Candi
   double soonest = time_of(rival);
   for (const Candidate& candidate : candidates) {
     if (candidate.kind != MethodKind::Sync || !may_advise(candidate, optimizer) ||
-        time_of(candidate) >= kWorthIt * time_of(rival))
+        time_of(candidate) >= kWorthIt * time_of(rival) ||
+        candidate.step_ms >= kWorthIt * rival.step_ms)
       continue;
     better.push_back(&candidate);
     soonest = std::min(soonest, time_of(candidate));
@@ -101,37 +75,49 @@ const Candidate* best_sync(const std::vector<Candidate>& candidates, const Candi
   return nullptr;
 }
 
-/// Sets the ranking's slow rank if there is one, and puts it first in the advice. `best` is the
-/// method that is advised so far.
-void respect_slowest(Ranking& ranking, const SlowestRank& slowest, const Candidate& best,
-                     const planner::Forecast& dense, const Config& config) {
+/// Whether a rank computes so much longer than the others that it delays a step of `step_ms`.
+bool is_slow(const SlowestRank& slowest, double step_ms) {
   constexpr double kMuchLonger = 1.2;
-  planner::Advice& advice = ranking.advice;
-  const double behind_ms = slowest.compute_ms - slowest.usual_ms;
-  if (slowest.compute_ms <= kMuchLonger * slowest.usual_ms ||
-      behind_ms < (1 - kWorthIt) * advice.dense_ms)
-    return;
-  ranking.slow_rank = slowest;
-  const std::string rank = "rank " + std::to_string(slowest.rank);
-  const std::string finding = rank + " computes for " + in_ms(slowest.compute_ms) +
-                              " ms in a step, and the median rank for " + in_ms(slowest.usual_ms) +
-                              " ms.";
-  const double saved_ms = advice.dense_ms - best.step_ms;
-  if (saved_ms > behind_ms) {
-    advice.text += " These times include a slow rank: " + finding;
-    return;
+  return slowest.compute_ms > kMuchLonger * slowest.usual_ms &&
+         slowest.compute_ms - slowest.usual_ms >= (1 - kWorthIt) * step_ms;
+}
+
+/// Returns the forecasts that may be advised in place of the `present` method.
+std::vector<planner::Forecast> improvements(const std::vector<Candidate>& candidates,
+                                            const std::vector<planner::Forecast>& forecasts,
+                                            const Candidate& present, bool is_sharded,
+                                            const std::string& optimizer) {
+  const double present_time = present.step_ms * counted_steps(present, candidates);
+  std::vector<planner::Forecast> better;
+  for (std::size_t i = 0; i < forecasts.size(); ++i) {
+    const Candidate& candidate = candidates[i];
+    if (is_sharded && !candidate.is_named &&
+        identity_of(candidate.kind, candidate.spec).contains("+ef"))
+      continue;
+    const double steps = counted_steps(candidate, candidates);
+    if (may_advise(candidate, optimizer) && candidate.step_ms < kWorthIt * present.step_ms &&
+        candidate.step_ms * steps < kWorthIt * present_time)
+      better.emplace_back(forecasts[i]).relative_steps = steps;
   }
-  advice = planner::advise({dense}, config);
-  ranking.sync.clear();
-  advice.reason = "dense: " + finding;
-  advice.text = advice.reason + " Find out why " + rank +
-                " is slow, and then plan again: all ranks wait for it, so a step takes " +
-                in_ms(advice.dense_ms) +
-                " ms, and a lossy method would gain less than that rank costs.";
-  if (!advice.settings.empty()) advice.text += " Set" + planner::listed(advice.settings) + ".";
+  return better;
 }
 
 }  // namespace
+
+std::string outcome_of(const Finding& finding, const std::string& optimizer) {
+  if (finding.verdict == Verdict::Unknown) {
+    const bool lacks_dense = !optimizer.empty() && !finding.trainings.empty();
+    return lacks_dense ? "has no uncompressed run " + with_optimizer(optimizer) + " to compare with"
+                       : "has no evidence " + with_optimizer(optimizer);
+  }
+  const Training& training = decisive(finding);
+  const std::string with = " " + with_optimizer(training.optimizer);
+  if (std::isinf(training.loses_percent)) return "diverges" + with;
+  return fmt::format("ends {:.1f} % {} than the uncompressed run{}",
+                     std::abs(training.loses_percent),
+                     training.loses_percent < 0 ? "better" : "worse", with) +
+         (finding.verdict == Verdict::FallsShort ? " and misses its target" : "");
+}
 
 std::string with_optimizer(const std::string& optimizer) {
   constexpr std::pair<std::string_view, const char*> kTitles[] = {{"", "both SGD and AdamW"},
@@ -157,39 +143,47 @@ std::string describe_evidence(const Finding& finding, const std::string& optimiz
 
 Ranking rank_methods(std::vector<Candidate> candidates,
                      const std::vector<planner::Forecast>& forecasts, const std::string& optimizer,
-                     const Config& config, const SlowestRank& slowest) {
-  std::vector<planner::Forecast> allowed;
+                     const Config& config, const Baseline& baseline) {
   for (std::size_t i = 0; i < forecasts.size(); ++i) {
     Candidate& candidate = candidates.at(i);
     candidate.step_ms = planner::in_milliseconds(forecasts[i].barrier.prediction.iteration);
     candidate.sent_ratio = forecasts[i].cost.sent_ratio;
-    if (may_advise(candidate, optimizer))
-      allowed.emplace_back(forecasts[i]).relative_steps = counted_steps(candidate, candidates);
   }
-  Ranking ranking{.optimizer = optimizer, .advice = planner::advise(allowed, config)};
-  planner::Advice& advice = ranking.advice;
-  const Candidate& compressor = *std::ranges::find(candidates, advice.compressor, &Candidate::spec);
-  if (allowed.size() == 1 && forecasts.size() > 1)
-    advice.text.replace(0, advice.reason.size(),
-                        "dense: none of these compressors is known to train " +
-                            with_optimizer(optimizer) + ", and a step takes " +
-                            in_ms(advice.dense_ms) + " ms.");
-  advice.text += evidence_sentence(compressor, optimizer);
-  const Candidate* sync = best_sync(candidates, compressor, optimizer);
-  if (sync != nullptr) {
-    ranking.sync = sync->spec;
-    advice.text = sync->spec + ": a step takes " + in_ms(sync->step_ms) + " ms in place of " +
-                  in_ms(advice.dense_ms) + ". Call tersum.torch.sync(model, optimizer, \"" +
-                  sync->spec + "\")." + evidence_sentence(*sync, optimizer) + " Without sync(), " +
-                  advice.text;
+  const double dense_ms = candidates.front().step_ms;
+  const std::size_t current = baseline.current.value_or(0);
+  Candidate present = candidates.at(current);
+  present.step_ms = baseline.step_ms.value_or(present.step_ms);
+
+  Ranking ranking{.optimizer = optimizer, .choice = planner::advise({forecasts[current]}, config)};
+  const Candidate* best = &present;
+  std::optional<planner::Advice> better;
+  if (!baseline.keeps) {
+    if (const auto allowed =
+            improvements(candidates, forecasts, present, baseline.is_sharded, optimizer);
+        !allowed.empty()) {
+      better = planner::advise(allowed, config);
+      best = &*std::ranges::find(candidates, better->compressor, &Candidate::spec);
+    }
+    if (const Candidate* sync = best_sync(candidates, *best, optimizer)) best = sync;
   }
-  const Candidate& best = sync != nullptr ? *sync : compressor;
-  advice.text += passed_over(candidates, best.step_ms, optimizer);
-  respect_slowest(ranking, slowest, best, forecasts.front(), config);
+  if (const SlowestRank& slowest = baseline.slowest; is_slow(slowest, present.step_ms)) {
+    const double behind_ms = slowest.compute_ms - slowest.usual_ms;
+    ranking.slow_rank = slowest;
+    ranking.is_straggler_first = present.step_ms - best->step_ms <= behind_ms;
+    // Ranks that are slow in turn are no error that the user could fix first.
+    if (slowest.rank < 0 && best != &present) ranking.is_straggler_first = false;
+  }
+  if (!baseline.keeps && !ranking.is_straggler_first) {
+    ranking.changes_compressor = better.has_value();
+    ranking.choice = better.value_or(ranking.choice);
+    if (best->kind == MethodKind::Sync) ranking.sync = best->spec;
+    ranking.rejected = rejected_among(candidates, best->step_ms, optimizer);
+  }
+  ranking.choice.dense_ms = dense_ms;
 
   for (Candidate& candidate : candidates) {
     if (candidate.finding.verdict != Verdict::Trains) continue;
-    const double relative_step = advice.dense_ms > 0 ? candidate.step_ms / advice.dense_ms : 1;
+    const double relative_step = dense_ms > 0 ? candidate.step_ms / dense_ms : 1;
     candidate.relative_time = relative_step * *candidate.finding.relative_steps;
   }
   std::ranges::stable_sort(candidates, {}, [](const Candidate& one) {

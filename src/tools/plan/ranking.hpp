@@ -31,23 +31,43 @@ struct Ranking {
   std::vector<Candidate> candidates = {};
   /// The plan for sync() that beats the compressor of `advice`; empty if none does.
   std::string sync = {};
-  /// The best compressor and its settings. Its text tells of all: sync(), evidence, what loses.
-  planner::Advice advice = {};
+  /// The best compressor, which may be the one that the job has.
+  planner::Advice choice = {};
+  bool changes_compressor = false;
+  /// For each verdict, the fastest method that only its evidence keeps from being advised.
+  std::vector<Candidate> rejected = {};
   /// The rank that computes much longer than the others, if there is one.
   std::optional<SlowestRank> slow_rank = {};
+  /// The slow rank costs more time than any method would save, so none is advised.
+  bool is_straggler_first = false;
+};
+
+/// What an advised method has to improve on.
+struct Baseline {
+  SlowestRank slowest = {};
+  /// The index of the job's compressor among the forecasts, or none if it is unknown.
+  std::optional<std::size_t> current = 0;
+  /// The job's step time, or none if it is that of the first forecast.
+  std::optional<double> step_ms = {};
+  bool keeps = false;  ///< No other method is to be advised.
+  /// The residuals of error feedback are not sharded, so they may not fit beside such a model.
+  bool is_sharded = false;
 };
 
 /// `candidates` has the compressors of `forecasts` first, in their order, and then plans for sync().
 /// A method is advised only if it trains; a named one unless it loses with a known `optimizer`.
-/// None is advised while the `slowest` rank costs more time than the best method would save.
+/// It must shorten both the step and the training by 5 %, and save more than a slow rank costs.
 Ranking rank_methods(std::vector<Candidate> candidates,
                      const std::vector<planner::Forecast>& forecasts, const std::string& optimizer,
-                     const Config& config, const SlowestRank& slowest);
+                     const Config& config, const Baseline& baseline);
 
 /// "with AdamW"
 std::string with_optimizer(const std::string& optimizer);
 
-/// "ends 0.6 % worse than dense with AdamW (a tiny transformer: 3 seeds, 4 ranks, 400 steps)"
+/// "ends 0.6 % worse than the uncompressed run with AdamW"
+std::string outcome_of(const Finding& finding, const std::string& optimizer);
+
+/// The same with its source: "... (a tiny transformer: 3 seeds, 4 ranks, 400 steps)"
 std::string describe_evidence(const Finding& finding, const std::string& optimizer);
 
 }  // namespace tersum::tools

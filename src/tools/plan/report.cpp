@@ -34,10 +34,6 @@ std::vector<Row> rows_of(const Report& report) {
   return rows;
 }
 
-double compute_ms(const Report& report) {
-  return in_milliseconds(report.forecasts.front().barrier.prediction.compute);
-}
-
 double megabytes(const Report& report) {
   double bytes = 0;
   for (const auto& layer : report.layers) bytes += static_cast<double>(layer.bytes);
@@ -63,9 +59,9 @@ ordered_json or_null(const std::string& text) {
 void print_ranking(const Ranking& ranking) {
   std::size_t width = 16;
   for (const Candidate& one : ranking.candidates) width = std::max(width, one.spec.size() + 2);
-  print("#\n# Steps and time until a training {} is as good as the dense one:\n",
+  print("#\n# Steps and time to reach the loss of uncompressed training {}, relative to it:\n",
         with_optimizer(ranking.optimizer));
-  print("# {:{}}{:12}{:>10}{:>7}{:>7}  evidence\n", "method", width, "kind", "ms a step", "steps",
+  print("# {:{}}{:12}{:>10}{:>7}{:>7}  evidence\n", "method", width, "kind", "step (ms)", "steps",
         "time");
   for (const Candidate& one : ranking.candidates) {
     print("# {:{}}{:12}{:10.1f}", one.spec, width,
@@ -80,7 +76,7 @@ void print_ranking(const Ranking& ranking) {
 }
 
 ordered_json json_of(const std::optional<SlowestRank>& slow) {
-  if (!slow) return {};
+  if (!slow || slow->rank < 0) return {};
   return {{"rank", slow->rank}, {"compute_ms", slow->compute_ms}, {"usual_ms", slow->usual_ms}};
 }
 
@@ -108,13 +104,50 @@ ordered_json json_of(const Ranking& ranking) {
   return methods;
 }
 
-}  // namespace
+ordered_json json_of(const std::optional<JobReport>& report) {
+  if (!report) return {};
+  const RecordedJob& job = report->recorded;
+  const JobSettings& settings = job.settings;
+  const StepBreakdown& step = job.breakdown;
+  ordered_json document = {{"verdict", to_string(bottleneck_of(step))},
+                           {"step_ms", 1e3 * step.seconds()},
+                           {"compute_ms", 1e3 * step.compute_seconds},
+                           {"exposed_ms", 1e3 * step.exposed_seconds},
+                           {"straggler_ms", 1e3 * step.straggler_seconds},
+                           {"predicted_step_ms", report->current.step_ms},
+                           {"predicted_sent_bytes", report->current.sent_bytes},
+                           {"steps", job.steps},
+                           {"ranks", job.ranks},
+                           {"entry", or_null(settings.entry)},
+                           {"framework", or_null(settings.framework)},
+                           {"compressor", or_null(settings.compressor)},
+                           {"weights", or_null(settings.weights)},
+                           {"accumulation", or_null(settings.accumulation)}};
+  for_each_field(job.traffic, [&](const char* name, double value) { document[name] = value; });
+  return document;
+}
 
-void print_text(const Report& report) {
+ordered_json advice_of(const Report& report) {
+  const Ranking& ranking = report.ranking;
+  const auto& job = report.job;
+  // A job whose compressor is unknown here keeps it.
+  const bool keeps = job && !ranking.changes_compressor && !job->recorded.settings.is_sync() &&
+                     !job->recorded.settings.compressor.empty();
+  return {{"text", report.advice.text()},
+          {"action", report.advice.action},
+          {"sync", or_null(ranking.sync)},
+          {"compressor", keeps ? job->recorded.settings.compressor : ranking.choice.compressor},
+          {"settings", report.advice.settings},
+          {"step_ms", job ? job->advised.step_ms : ranking.choice.step_ms},
+          {"sent_bytes", job ? ordered_json(job->advised.sent_bytes) : ordered_json()},
+          {"dense_ms", ranking.choice.dense_ms}};
+}
+
+void print_schedules(const Report& report) {
   const std::vector<Row> rows = rows_of(report);
-  print("# {}: {} gradients, {:.1f} MB; a step computes for {:.1f} ms\n# {}\n", report.trace,
-        report.layers.size(), megabytes(report), compute_ms(report), report.network);
-  print("{:18}", "# ms a step");
+  print("# {}: {} gradients, {:.1f} MB, {:.1f} ms of compute per step\n# {}\n", report.trace,
+        report.layers.size(), megabytes(report), report.compute_ms(), report.network);
+  print("{:18}", "# step time (ms)");
   std::vector<std::size_t> widths;
   for (const Forecast& forecast : report.forecasts) {
     widths.push_back(std::max<std::size_t>(10, forecast.cost.compressor.size() + 2));
@@ -126,7 +159,7 @@ void print_text(const Report& report) {
   };
   for (const Row& row : rows)
     print_row(row.name, [&](std::size_t i) { return in_milliseconds(row.steps[i].iteration); });
-  print_row("# no less than",
+  print_row("# lower bound",
             [&](std::size_t i) { return in_milliseconds(report.forecasts[i].bound); });
   print_row("# exposed", [&](std::size_t i) {
     return in_milliseconds(report.forecasts[i].barrier.prediction.exposed);
@@ -137,8 +170,29 @@ void print_text(const Report& report) {
               [&](std::size_t i) { return report.forecasts[i].replayed_by_layer_ms; });
   }
   print("\n");
-  print_ranking(report.ranking);
-  print("{}\n", report.ranking.advice.text);
+}
+
+}  // namespace
+
+std::string WrittenAdvice::text() const {
+  std::string text;
+  for (const std::string& finding : findings) text += finding + " ";
+  return text + action;
+}
+
+double Report::compute_ms() const {
+  return in_milliseconds(forecasts.front().barrier.prediction.compute);
+}
+
+void print_text(const Report& report, bool has_tables) {
+  for (const std::string& finding : report.advice.findings) print("{}\n", finding);
+  if (has_tables) {
+    print("\n");
+    print_schedules(report);
+    print_ranking(report.ranking);
+    print("\n");
+  }
+  print("{}\n", report.advice.action);
 }
 
 void print_json(const Report& report) {
@@ -166,23 +220,17 @@ void print_json(const Report& report) {
       compressors.back()["replayed_ms"] = {{"tersum", forecast.replayed_ms},
                                            {"tersum by layer", forecast.replayed_by_layer_ms}};
   }
-  const Advice& advice = report.ranking.advice;
   const ordered_json document = {{"trace", report.trace},
                                  {"network", report.network},
                                  {"gradients", report.layers.size()},
                                  {"megabytes", megabytes(report)},
-                                 {"compute_ms", compute_ms(report)},
+                                 {"compute_ms", report.compute_ms()},
+                                 {"job", json_of(report.job)},
                                  {"slow_rank", json_of(report.ranking.slow_rank)},
                                  {"compressors", std::move(compressors)},
                                  {"optimizer", or_null(report.ranking.optimizer)},
                                  {"ranking", json_of(report.ranking)},
-                                 {"advice",
-                                  {{"text", advice.text},
-                                   {"sync", or_null(report.ranking.sync)},
-                                   {"compressor", advice.compressor},
-                                   {"settings", advice.settings},
-                                   {"step_ms", advice.step_ms},
-                                   {"dense_ms", advice.dense_ms}}}};
+                                 {"advice", advice_of(report)}};
   print("{}\n", document.dump(2, ' ', false, ordered_json::error_handler_t::replace));
 }
 

@@ -4,6 +4,8 @@
 #include <istream>
 #include <map>
 #include <nlohmann/json.hpp>
+#include <optional>
+#include <ranges>
 #include <set>
 
 #include "src/tools/input/text_file.hpp"
@@ -23,9 +25,19 @@ struct Event {
   double bytes = 0;
 };
 
+/// An event "step". Its optional members are derived from other events if they are missing.
+struct OptimizerStep {
+  double begin_us = 0, end_us = 0, number = 0, input_ms = 0;
+  std::optional<double> waited_ms, sent_micro_batches;
+  StepTraffic traffic;
+};
+
 /// What one rank did, each list in the order of time.
 struct Timeline {
   std::vector<Event> made, granted, waits, slices, collectives;
+  std::vector<Event> exposed;  ///< the waits of the compute stream, also those for weights
+  std::vector<OptimizerStep> steps;
+  JobSettings settings;  ///< of the last step that has any
 };
 
 struct Step {
@@ -82,9 +94,48 @@ struct ComputedStep {
   double own_us = 0;
 };
 
+JobSettings settings_of(const json& job) {
+  constexpr double kMaxHosts = 1e6;
+  const auto text = [&](const char* name) {
+    return job.contains(name) && job[name].is_string() ? job[name].get<std::string>() : "";
+  };
+  const auto number = [&](const char* name, double max) {
+    return job.contains(name) && job[name].is_number()
+               ? std::clamp(job[name].get<double>(), 0.0, max)
+               : 0;
+  };
+  const double bits = number("gradient_bits", 128);
+  return {text("entry"),       text("framework"),    text("compressor"),
+          text("weights"),     text("accumulation"), static_cast<int>(number("hosts", kMaxHosts)),
+          bits >= 1 ? bits : 0};
+}
+
+void add_step(const Event& span, const json& arguments, const std::string& path,
+              Timeline& timeline) {
+  const auto number = [&](const char* name) -> std::optional<double> {
+    if (!arguments.contains(name) || arguments[name].is_null()) return std::nullopt;
+    const double value = arguments[name];
+    if (value < 0 || value > 1e15)
+      throw Error(Code::InvalidArgument, path + " has a step with an impossible " + name);
+    return value;
+  };
+  OptimizerStep step{span.begin_us,
+                     std::max(span.begin_us, span.end_us),
+                     number("step").value_or(static_cast<double>(timeline.steps.size() + 1)),
+                     number("input_ms").value_or(0),
+                     number("waited_ms"),
+                     number("sent_micro_batches"),
+                     {}};
+  for_each_field(step.traffic,
+                 [&](const char* name, double& value) { value = number(name).value_or(0); });
+  timeline.steps.push_back(step);
+  if (arguments.contains("job")) timeline.settings = settings_of(arguments["job"]);
+}
+
 void add_event(const json& event, const std::string& path, std::map<int, Timeline>& timelines) {
   if (event.at("ph") != "X") return;
-  const json& arguments = event.at("args");
+  static const json no_arguments = json::object();
+  const json& arguments = event.contains("args") ? event["args"] : no_arguments;
   const double rank = event.at("pid"), begin = event.at("ts"), duration = event.at("dur");
   const Event read{begin, begin + duration, arguments.value("key", ""),
                    arguments.value("bytes", 0.0)};
@@ -102,6 +153,8 @@ void add_event(const json& event, const std::string& path, std::map<int, Timelin
   if (event.at("cat") == "collective") timeline.collectives.push_back(read);
   if (event.at("cat") == "program" && event.at("name") == "wait")
     timeline.waits.push_back(read);
+  if (event.at("cat") == "wait") timeline.exposed.push_back(read);
+  if (event.at("cat") == "step") add_step(read, arguments, path, timeline);
 }
 
 /// Returns the events by rank. It keeps the JSON of one event at a time, because that of a whole
@@ -162,7 +215,7 @@ std::vector<Step> steps_of(const std::vector<Event>& made) {
 
 std::vector<ComputedStep> computed_steps(const Timeline& timeline) {
   const std::vector<Step> steps = steps_of(timeline.made);
-  std::vector<Event> waits = timeline.waits;
+  std::vector<Event> waits = timeline.exposed.empty() ? timeline.waits : timeline.exposed;
   if (waits.empty()) {
     // On a GPU the program does not wait itself. The forward pass begins when the last slice has ended.
     const Covered slices(timeline.slices);
@@ -210,13 +263,84 @@ std::chrono::nanoseconds from_us(double us) {
   return std::chrono::nanoseconds(static_cast<std::chrono::nanoseconds::rep>(us * 1e3));
 }
 
+/// Counts the backward passes that have sent gradients in a step.
+double sent_passes(const Timeline& timeline, const OptimizerStep& step) {
+  const auto first = std::ranges::lower_bound(timeline.made, step.begin_us, {}, &Event::begin_us);
+  const auto last = std::ranges::lower_bound(timeline.made, step.end_us, {}, &Event::begin_us);
+  return first == last
+             ? 0
+             : static_cast<double>(std::ranges::count(first, last, first->key, &Event::key));
+}
+
+/// Returns each rank's figures, by the number of the step.
+std::map<double, std::vector<RankStep>> steps_by_number(const std::map<int, Timeline>& timelines) {
+  std::map<double, std::vector<RankStep>> by_number;
+  for (const auto& [rank, timeline] : timelines) {
+    const Covered waits(timeline.exposed.empty() ? timeline.waits : timeline.exposed);
+    for (const OptimizerStep& step : timeline.steps) {
+      const double ms = (step.end_us - step.begin_us) / 1e3;
+      const double waited_ms =
+          step.waited_ms.value_or(waits.between_us(step.begin_us, step.end_us) / 1e3);
+      RankStep figures{
+          {rank, ms / 1e3, std::min(ms, waited_ms) / 1e3, std::min(ms, step.input_ms) / 1e3},
+          step.traffic};
+      StepTraffic& traffic = figures.traffic;
+      if (!step.sent_micro_batches) traffic.sent_micro_batches = sent_passes(timeline, step);
+      traffic.micro_batches = std::max(traffic.micro_batches, traffic.sent_micro_batches);
+      std::vector<RankStep>& ranks = by_number[step.number];
+      if (ranks.empty() || ranks.back().times.rank != rank) ranks.push_back(figures);
+    }
+  }
+  return by_number;
+}
+
+/// Averages the optimizer steps that all ranks have recorded, as the job's own summary does.
+std::optional<RecordedJob> job_of(const std::map<int, Timeline>& timelines) {
+  auto steps = steps_by_number(timelines);
+  if (steps.empty()) return std::nullopt;
+  std::size_t ranks = 0;
+  for (const auto& step : steps | std::views::values) ranks = std::max(ranks, step.size());
+  std::erase_if(steps, [&](const auto& step) { return step.second.size() < ranks; });
+  while (steps.size() > 1 && steps.begin()->first <= StepLog::kWarmUpSteps)
+    steps.erase(steps.begin());
+
+  RecordedJob job;
+  job.steps = steps.size();
+  job.ranks = std::max(static_cast<int>(timelines.size()), timelines.rbegin()->first + 1);
+  for (const Timeline& timeline : timelines | std::views::values)
+    if (job.settings.entry.empty() && !timeline.steps.empty()) job.settings = timeline.settings;
+  job.ranks = std::max(job.ranks, job.settings.hosts);  // The file may hold only one rank.
+  const double share = 1 / static_cast<double>(job.steps * ranks);
+  std::vector<StepBreakdown> breakdowns;
+  for (const std::vector<RankStep>& step : steps | std::views::values) {
+    std::vector<StepTimes> times;
+    for (const RankStep& rank : step) {
+      times.push_back(rank.times);
+      std::map<std::string_view, double> values;
+      for_each_field(rank.traffic, [&](const char* name, double value) { values[name] = value; });
+      for_each_field(job.traffic,
+                     [&](const char* name, double& sum) { sum += share * values[name]; });
+    }
+    breakdowns.push_back(breakdown_of(times));
+  }
+  job.breakdown = mean_of(breakdowns);
+  const StepTraffic& sent = job.traffic;
+  if (job.settings.weights.empty() && sent.weight_bytes > 0 &&
+      sent.weight_bytes >= sent.dense_weight_bytes)
+    job.settings.weights = "none";
+  return job;
+}
+
 }  // namespace
 
 std::vector<TracedGradient> parse_timeline(std::streambuf& bytes, const std::string& path,
-                                           SlowestRank* slowest) {
+                                           TraceFacts* facts) {
+  const std::map<int, Timeline> timelines = events_of(bytes, path);
+  const std::optional<RecordedJob> job = job_of(timelines);
+  if (facts != nullptr) facts->job = job;
   std::map<int, std::vector<ComputedStep>> by_rank;
   std::vector<std::pair<double, int>> own_us;  // the median of each rank
-  for (const auto& [rank, timeline] : events_of(bytes, path)) {
+  for (const auto& [rank, timeline] : timelines) {
     std::vector<ComputedStep> steps = computed_steps(timeline);
     if (steps.empty()) continue;
     std::vector<double> times;
@@ -224,13 +348,20 @@ std::vector<TracedGradient> parse_timeline(std::streambuf& bytes, const std::str
     own_us.emplace_back(median(std::move(times)), rank);
     by_rank[rank] = std::move(steps);
   }
+  if (by_rank.empty() && job) {  // The steps give the bytes, but not when they are ready.
+    const double bytes_per_pass =
+        std::max(0.0, job->traffic.dense_bytes - job->traffic.dense_weight_bytes) /
+        std::max(1.0, job->traffic.sent_micro_batches);
+    return {{"gradients",
+             std::max<std::size_t>(1, static_cast<std::size_t>(bytes_per_pass / sizeof(float)))}};
+  }
   if (by_rank.empty())
     throw Error(Code::InvalidArgument,
                 path + " holds no whole step: record three steps or more of a gradient exchange");
   std::ranges::sort(own_us);
   const auto [longest_us, slowest_rank] = own_us.back();
-  if (slowest != nullptr)
-    *slowest = {slowest_rank, longest_us / 1e3, own_us[(own_us.size() - 1) / 2].first / 1e3};
+  if (facts != nullptr)
+    facts->slowest = {slowest_rank, longest_us / 1e3, own_us[(own_us.size() - 1) / 2].first / 1e3};
   std::vector<ComputedStep> steps = by_rank[slowest_rank];
   for (const auto& [rank, other] : by_rank) take_longer(steps, other);
 

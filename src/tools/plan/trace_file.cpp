@@ -128,33 +128,34 @@ std::vector<TracedGradient> parse_table(std::string bytes, const std::string& pa
   std::vector<TracedGradient> gradients = join_empty(layers_of(table, format, remark));
   if (gradients.empty()) table.refuse("holds no gradient");
   if (format.unit_ns == 0 && !may_count_operations)
-    throw Error(Code::InvalidArgument,
-                path + " counts operations: say how long the forward and the backward pass take");
+    throw Error(
+        Code::InvalidArgument,
+        path +
+            " counts operations: pass the time of the forward and backward pass with --compute-ms");
   return gradients;
 }
 
-std::vector<TracedGradient> read_timeline(const std::string& path, SlowestRank* slowest) {
+std::vector<TracedGradient> read_timeline(const std::string& path, TraceFacts* facts) {
   LimitedFile file(path, kMostTimelineMiB, "record fewer steps");
-  return parse_timeline(file, path, slowest);
+  return parse_timeline(file, path, facts);
 }
 
-std::vector<TracedGradient> read_trace(const std::string& path,
-                                       std::optional<nanoseconds> compute, SlowestRank* slowest,
-                                       std::string* remark) {
+std::vector<TracedGradient> read_trace(const std::string& path, std::optional<nanoseconds> compute,
+                                       TraceFacts* facts) {
+  TraceFacts unused;
+  TraceFacts& found = facts != nullptr ? *facts : unused;
   std::vector<TracedGradient> gradients;
   if (std::filesystem::is_directory(path)) {
-    gradients = read_timeline((std::filesystem::path(path) / "timeline.json").string(), slowest);
+    gradients = read_timeline((std::filesystem::path(path) / "timeline.json").string(), &found);
   } else if (path.ends_with(".json")) {
-    gradients = read_timeline(path, slowest);
+    gradients = read_timeline(path, &found);
   } else {
     gradients = parse_table(read_file(path, kMostTableMiB, "give one row for each gradient"), path,
-                            compute.has_value(), remark);
+                            compute.has_value(), &found.remark);
   }
-  const double factor = compute ? stretch(gradients, *compute) : 1;
-  if (slowest != nullptr) {
-    slowest->compute_ms *= factor;
-    slowest->usual_ms *= factor;
-  }
+  const double factor = compute && !found.job ? stretch(gradients, *compute) : 1;
+  found.slowest.compute_ms *= factor;
+  found.slowest.usual_ms *= factor;
   return gradients;
 }
 
