@@ -1,10 +1,11 @@
-"""Tells which of Tersum's patches a job has added to the one that importing it installs."""
+"""Tells which of Tersum's patches a job has added, apart from those that any model gets."""
 
-import tersum.torch
 from tersum import _patches
 
 
 def added_patches():
-    planner = _patches.LOAD_PLAN
-    from_import = {planner.name} if planner.listener_count == 1 else set()
-    return [name for name in tersum.torch.patches() if name not in from_import]
+    """Leaves out the patch of the import, and those that only the step meter listens to."""
+    usual = [_patches.LOAD_PLAN]
+    if _patches.UPDATED.is_active:
+        usual += _patches.UPDATED, _patches.BACKWARD, _patches.AFTER_BACKWARD, _patches.BEFORE_STEP
+    return [patch.name for patch in _patches.ALL if patch.listener_count > (patch in usual)]

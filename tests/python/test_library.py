@@ -27,7 +27,8 @@ class Headers(unittest.TestCase):
             name, *types = line.split()
             with self.subTest(name):
                 parameters = [re.sub(r"\w+(\[\w+\])?$", r"\1", " ".join(parameter.split())).strip()
-                              for parameter in functions[name].split(",")]
+                              for parameter in re.sub(r"\(\*\w+\)\(.*?\)", "* callback", functions[name], flags=re.S).split(",")
+                              if parameter != "void"]
                 self.assertEqual([_library._TYPES[type_] for type_ in types], [declared(p) for p in parameters])
 
     def test_structures(self):

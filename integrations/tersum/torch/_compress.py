@@ -199,7 +199,7 @@ def compress(
     follow: If True, residuals are adjusted for clip_grad_norm_() and for any GradScaler, and are
         saved and restored with the optimizer's state. A backward pass whose gradients are cleared
         without a step is undone, and a loop that may not apply each other pass once goes on without
-        residuals. False turns this off and patches nothing in PyTorch.
+        residuals. False turns this and the measuring of steps off, and patches nothing in PyTorch.
     accumulation: With "local", the gradients of a sharded model cross the link only in the last
         micro-batch of a step. Until then each host keeps its sum in pinned memory, or on its GPUs
         with "local:share=gpu". If it is empty, TERSUM_TORCH_ACCUMULATION decides, and without that
@@ -309,7 +309,8 @@ def _compress_model(model: Any, request: Request) -> Reducer:
     _reducers[model], _registry.reducers[reducer] = reducer, is_default
     _ever_compressed.add(untrained.module_of(model))
     listener.start(request._replace(optimizers=optimizers), muon)
-    listener.at_close.callback(_measure.follow_source(model, source, request))
+    if request.follow:
+        listener.at_close.callback(_measure.follow_source(model, source, request))
     hide_package()
     return reducer
 

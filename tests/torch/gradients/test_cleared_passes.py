@@ -7,6 +7,7 @@ import tersum.torch as tt
 import torch
 import torch.distributed as dist
 from lettered_loops import CLEARS, TINY, Run
+from patched import added_patches
 from small_models import pickled, sgd
 from tersum._feedback.loops import Doubt
 from tersum.torch import _launcher
@@ -296,7 +297,7 @@ def stateless(rank):
     run = Run(rank, spec="preset:lean", is_given=True)
     run.play("bsxzbs")
     assert not run.reducer._control.is_stateful
-    assert not any("backward" in one for one in tt.patches())
+    assert not any("backward" in one for one in added_patches())
 
 
 def test_a_compressor_without_state_is_not_watched(job):

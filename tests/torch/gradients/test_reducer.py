@@ -269,10 +269,12 @@ def patched_functions(rank):
         )
 
     side, before = Side(rank), (tt.patches(), functions())
-    for spec, options in ("preset:lean", {}), (SMALL, {"follow": False}):
-        model = side.ddp(mlp())
-        tt.compress(model, spec, **options)
-        assert set(tt.patches()) - set(before[0]) <= {_patches.NEW_GROUP.name}
+    tt.compress(model := side.ddp(mlp()), SMALL, follow=False)
+    assert set(tt.patches()) - set(before[0]) <= {_patches.NEW_GROUP.name}
+    lean = tt.compress(model := side.ddp(mlp()), "preset:lean")
+    assert set(added_patches()) <= {_patches.NEW_GROUP.name} and _patches.UPDATED.is_active
+    lean.close()
+    assert set(tt.patches()) - set(before[0]) <= {_patches.NEW_GROUP.name}
     for end in "close", "die", "unpatch":
         model = side.ddp(mlp())
         reducer = tt.compress(model, SMALL)

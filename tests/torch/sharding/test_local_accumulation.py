@@ -11,6 +11,7 @@ import torch.distributed as dist
 from linked_hosts import link_bytes, run_on_hosts
 from meshes import exact, flat, mesh_of, sharded_sums
 from micro_batches import KINDS, SMALL_GRADIENTS_TOO, Net, Program, accelerates_sign, shard
+from patched import added_patches
 from rank_processes import collect_until
 from small_models import sgd
 from torch.distributed import fsdp
@@ -325,7 +326,7 @@ def test_only_a_loop_that_accumulates_without_a_sign_is_told(job, capfd, kind):
 
 
 def watches_optimizers():
-    return any("step_pre_hook" in name for name in tersum.torch.patches())
+    return any("step_pre_hook" in name for name in added_patches())
 
 
 def changes_nothing(me):
