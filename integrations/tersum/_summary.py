@@ -23,7 +23,7 @@ class Setup:
     job: Job
     hosts: int
     ranks: int
-    on_gpus: bool
+    on_gpus: bool | None  # None if the front end cannot tell
     counts_hosts: bool = True  # With several hosts, the steps count only the bytes between them.
     link: str = ""  # as in "eth0 at 9.4 Gbit/s"
     backend: str = ""  # what the job would use without Tersum
@@ -61,7 +61,7 @@ def _heading(setup: Setup, summary: Summary) -> str:
     steps += f" of {batches} micro-batches" * (batches > 1)
     method = "uncompressed gradients" if job.compressor == _NONE else job.compressor
     each, rest = divmod(setup.ranks, setup.hosts)
-    unit = "GPU" if setup.on_gpus else "CPU rank"
+    unit = {True: "GPU", False: "CPU rank", None: "rank"}[setup.on_gpus]
     hosts = f"{setup.hosts} host{'s' * (setup.hosts > 1)}"
     size = f"with {setup.ranks} {unit}s" if rest else f"x {each} {unit}{'s' * (each > 1)}"
     parts = [f"{steps} with {method}", f"{job.framework} on {hosts} {size}", setup.link]

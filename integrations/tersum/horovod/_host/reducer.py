@@ -213,7 +213,7 @@ class Reducer:
     def _measured_step(self, step: Step) -> list[Gradient]:
         """Calls _step(), and tells the step meter. The update itself runs in the framework."""
         if self._setup is None:
-            self._setup = setup = summary.describe(self.options, on_gpus=step.stage is not _on_host)
+            self._setup = setup = summary.describe(self.options, on_gpus=None)
             reference = weakref.ref(self)
 
             def counts() -> dict[str, float] | None:

@@ -37,7 +37,7 @@ class _Printer:
 _printer = _Printer()
 
 
-def describe(options: Options, on_gpus: bool, gradient_bits: float = 32) -> _summary.Setup:
+def describe(options: Options, on_gpus: bool | None, gradient_bits: float = 32) -> _summary.Setup:
     """Returns the setup of a job with these options. Rank 0 prints its summary from now on."""
     job, spec = _job.job(), options.spec
     emulated = {host_id(rank) for rank in range(job.size)}
