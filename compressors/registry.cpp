@@ -17,12 +17,12 @@ namespace compressors {
 
 const std::vector<Preset>& presets() {
   static const std::vector<Preset> all{
-      {"lean", "lean:bits=4", "a seventh of the bytes, and no state; start here"},
-      {"tune", "lean:bits=2", "a fourteenth of the bytes, and no state; for fine-tuning"},
-      {"muon", "lean:bits=8", "a quarter of the bytes, and no state; for Muon"},
-      {"safe", "lean:bits=8+ef", "learns as without compression; a quarter of the bytes"},
-      {"small", "lean:bits=4+ef", "a seventh of the bytes, with error feedback"},
-      {"tiny", "topk:ratio=0.01+ef", "a fortieth of the bytes on 4 hosts; for SGD, not for Adam"},
+      {"lean", "lean:bits=4", "about 7x less traffic, stateless; start here"},
+      {"tune", "lean:bits=2", "about 14x less traffic, stateless; for fine-tuning"},
+      {"muon", "lean:bits=8", "about 4x less traffic, stateless; for Muon"},
+      {"safe", "lean:bits=8+ef", "about 4x less traffic; converges like uncompressed training"},
+      {"small", "lean:bits=4+ef", "about 7x less traffic, with error feedback"},
+      {"tiny", "topk:ratio=0.01+ef", "about 40x less traffic on 4 hosts; for SGD, not for Adam"},
   };
   return all;
 }

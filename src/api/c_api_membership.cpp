@@ -103,7 +103,7 @@ class Epochs {
     if (epoch_) launcher_.tell(board::after_epoch(*epoch_));
     try {
       if (auto epoch = membership_.seek(elastic::Stance::BetweenSteps, deadline_, "")) return epoch;
-      log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
+      log_.warn("the elastic job continued without this rank, which was paused or unreachable");
       epoch_.reset();
     } catch (const Error& error) {
       const bool has_waited = error.code() == Code::Timeout || error.code() == Code::PeerLost;

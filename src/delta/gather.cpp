@@ -382,7 +382,7 @@ void log_late_failure(const Engine& engine, const Call& call, const std::excepti
   const auto* const known = dynamic_cast<const Error*>(&error);
   if (known && (known->code() == Code::Aborted || known->code() == Code::PeerLost)) return;
   engine.logger().warn("delta: the all_gather of '" + call.key +
-                       "' has failed after this rank had its right result: " + error.what());
+                       "' failed after this rank had the correct result: " + error.what());
 }
 
 }  // namespace

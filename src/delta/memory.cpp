@@ -68,7 +68,8 @@ void DeltaMemory::plan(std::shared_ptr<delta::Site> site, const std::vector<Delt
   if (left_out == 0) return;
   say_once_that_it_is_full("a copy of the weights takes " + amount_of_memory(needed) + ", so " +
                            std::to_string(left_out) + " of " + std::to_string(planned.size()) +
-                           " tensors travel whole, with " + amount_of_memory(needed - remembered_));
+                           " tensors are sent in full, in total " +
+                           amount_of_memory(needed - remembered_));
 }
 
 void DeltaMemory::limit(std::uint64_t bytes) {
@@ -88,8 +89,8 @@ std::shared_ptr<DeltaCopies> DeltaMemory::copies_of(const std::string& key,
   const std::uint64_t bytes = part_bytes * ranks_;
   if (bytes == 0) return nullptr;
   if (bytes > capacity_ - remembered_) {
-    say_once_that_it_is_full(amount_of_memory(remembered_) + " are taken, so '" + key + "' with " +
-                             amount_of_memory(bytes) + " travels whole, as others may");
+    say_once_that_it_is_full(amount_of_memory(remembered_) + " are in use, so '" + key + "' with " +
+                             amount_of_memory(bytes) + " is sent in full, and others may be too");
     return nullptr;
   }
   auto copies = allocate(key, part_bytes);
@@ -105,8 +106,9 @@ std::shared_ptr<DeltaCopies> DeltaMemory::allocate(const std::string& key, std::
   } catch (const Error& error) {
     if (error.code() != Code::OutOfMemory) throw;
     if (!std::exchange(was_refused_, true))
-      logger_.warn("delta: this rank gets no memory for its share of '" + key +
-                   "', which travels whole, as others may. " + error.status().message());
+      logger_.warn("delta: this rank cannot allocate the weight cache for '" + key +
+                   "', so this tensor and possibly others are sent in full. " +
+                   error.status().message());
     return nullptr;
   }
 }
@@ -114,19 +116,20 @@ std::shared_ptr<DeltaCopies> DeltaMemory::allocate(const std::string& key, std::
 void DeltaMemory::say_once_that_it_is_full(const std::string& what) {
   if (std::exchange(is_silent_, true)) return;
   const std::string remedy = place_ == DeltaPlace::Device
-                                 ? "Keep the copies in pinned memory, free GPU memory,"
+                                 ? "Keep the cache in pinned memory, free GPU memory,"
                                  : "Free host memory,";
-  logger_.warn("delta: a host has " + amount_of_memory(capacity_) + " for copies; " + what + ". " +
-               remedy +
-               " or raise TERSUM_DELTA_BYTES: without it, copies take half of what is free");
+  logger_.warn(
+      "delta: a host has " + amount_of_memory(capacity_) + " for the weight cache; " + what + ". " +
+      remedy +
+      " or raise TERSUM_DELTA_BYTES: by default, the cache uses at most half of the free memory");
 }
 
 void DeltaMemory::note_mended(const std::string& key, int owner, std::size_t pieces) {
   mended_ += pieces;
-  logger_.warn("delta: " + std::to_string(pieces) + " pieces of '" + key +
-               "' failed their hash, and come again whole. The copy of rank " +
+  logger_.warn("delta: " + std::to_string(pieces) + " chunks of '" + key +
+               "' failed their hash check and are resent in full. The weight cache of rank " +
                std::to_string(owner) + " or " + std::to_string(rank_) +
-               " of the group was damaged: check the memory of their hosts");
+               " of the group was corrupted: check the memory of their hosts");
 }
 
 DeltaStatistics DeltaMemory::statistics() const noexcept {

@@ -60,7 +60,7 @@ void Member::regroup(Clock::time_point deadline) {
     }
     epoch_ = seek(deadline);
     if (!epoch_) {
-      log_.warn("the elastic job has gone on without this rank, which was paused or cut off");
+      log_.warn("the elastic job continued without this rank, which was paused or unreachable");
       return forget();
     }
     if (attempt_together([this] { settle(); }) || was_in_step != is_in_step_) return;

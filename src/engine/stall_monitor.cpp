@@ -221,7 +221,7 @@ void StallMonitor::on_end(Operation& operation) noexcept {
   if (line.front == &operation) {
     if (line.warned.count() > 0 && operation.cause_.is_ok()) {
       try {
-        engine_.logger().warn(operation.call_name() + " goes on after " +
+        engine_.logger().warn(operation.call_name() + " resumed after " +
                               seconds_text(now - std::max(operation.started_, line.moved)));
       } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): only a log line is lost
       }

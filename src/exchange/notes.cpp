@@ -152,7 +152,7 @@ void log_notes(const ExchangePlan& plan,
   });
   if (on_host != jobs.end()) {
     log.warn(name_of(**on_host) + (*on_host)->compressor->spec() +
-             " has no GPU form, so gradients are copied to host memory and compressed there");
+             " has no GPU kernels, so gradients are copied to host memory and compressed there");
   }
 }
 

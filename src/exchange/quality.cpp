@@ -200,9 +200,9 @@ void QualitySampler::report(const Sample& sample) const {
       !record_.may_tell_of(parameter.name))
     return;
   log_->warn(fmt::format(
-      "the noise of {} is {:.1f} times the gradient in a sample of {}, so Adam would move these "
-      "weights less. To give them more bits, set TERSUM_COMPRESSOR_RULES='{}={}', or put this rule "
-      "before those that the job has",
+      "the compression noise of {} is {:.1f} times the gradient in a sample of {}, so Adam would "
+      "train this parameter more slowly. To give it more bits, set "
+      "TERSUM_COMPRESSOR_RULES='{}={}', or put this rule before your existing rules",
       method.spec(), ratio, parameter.name, compressors::glob_for(parameter.name),
       quality::finer_than(method)));
 }

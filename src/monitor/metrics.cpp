@@ -101,7 +101,7 @@ std::string MetricsFile::text() const {
   add("tersum_ranks", "Ranks that have not left the job.",
       one(engine_.options().hosts.size() - now.left.size()));
   add("tersum_failed", "1 if the job has lost a rank.", one(!now.failure.is_ok()));
-  add("tersum_step", "Training steps that are done.", one(counters.steps()));
+  add("tersum_step", "Completed training steps.", one(counters.steps()));
   Series parts, waited, micro_batches;
   if (const auto recent = StepLog::of_process().summary(kRecentSteps)) {
     waited = one(recent->waited_seconds);
@@ -112,25 +112,24 @@ std::string MetricsFile::text() const {
       parts["," + label("part", "stragglers")] = recent->breakdown.straggler_seconds;
     }
   }
-  add("tersum_step_seconds", "The parts of the job's recent step time.", parts);
-  add("tersum_step_waited_seconds", "This rank's wait in a recent step.", waited);
+  add("tersum_step_seconds", "Breakdown of the job's recent step time.", parts);
+  add("tersum_step_waited_seconds", "Time this rank waited in a recent step.", waited);
   add("tersum_step_micro_batches", "Backward passes in a recent step.", micro_batches);
-  add("tersum_calls_total", "Calls and slices that have ended.", one(now.calls));
-  add("tersum_failed_calls_total", "Those that have ended with an error, such as a timeout.",
+  add("tersum_calls_total", "Completed calls and slices.", one(now.calls));
+  add("tersum_failed_calls_total", "Calls and slices that failed, for example by timeout.",
       one(counters.failed_calls.load()));
-  add("tersum_sent_bytes_total", "Bytes that calls have sent, except directly between GPUs.",
+  add("tersum_sent_bytes_total", "Bytes sent, excluding direct GPU-to-GPU transfers.",
       one(counters.sent_bytes.load()));
-  add("tersum_step_bytes_total", "Bytes that training steps have sent.",
-      one(counters.step_bytes.load()));
-  add("tersum_dense_bytes_total", "Bytes that dense fp32 all-reduces would have sent for them.",
+  add("tersum_step_bytes_total", "Bytes sent by training steps.", one(counters.step_bytes.load()));
+  add("tersum_dense_bytes_total", "Bytes that the same steps would send with fp32 all-reduce.",
       one(counters.dense_bytes.load()));
   add("tersum_wait_seconds_total", "Time with a call in flight.", one(now.busy_seconds));
   add("tersum_call_age_seconds", "Age of the oldest call in flight.",
       one(now.call ? now.call->seconds : 0));
-  add("tersum_late_seconds", "That age, for each peer that has held up a call.", late);
+  add("tersum_late_seconds", "Age of the call that each peer is delaying.", late);
   add("tersum_compression_error_ratio",
-      "The compressor's noise over the gradient, element by element, on a sample.", errors);
-  add("tersum_residual_norm", "Euclidean norm of the error feedback's residual.", residuals);
+      "Element-wise ratio of compression noise to gradient, measured on a sample.", errors);
+  add("tersum_residual_norm", "Euclidean norm of the error-feedback residual.", residuals);
   return all;
 }
 

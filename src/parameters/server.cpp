@@ -94,7 +94,7 @@ void Server::tick() {
     if (workers_[i].session || now < workers_[i].until) {
       is_over = false;
     } else if (store().is_here(i)) {
-      log_.warn("worker " + std::to_string(i) + " does not come: the others go on without it");
+      log_.warn("worker " + std::to_string(i) + " is missing: the others continue without it");
       note(Say::Go, i);
     }
   }
@@ -389,7 +389,7 @@ void Server::on_end(const SessionPtr& session, const Status& why) {
   workers_[session->worker].session = nullptr;
   workers_[session->worker].until = Clock::now() + config_.join_timeout;
   log_.warn("worker " + std::to_string(session->worker) + " is lost (" + why.message() +
-            "): the others go on without it");
+            "): the others continue without it");
   note(Say::Go, session->worker);
 }
 

@@ -77,7 +77,7 @@ void say_what_ucx_does(const transport::RouterOptions& router, const Logger& log
   if (router.transports != "ucx") return;
   if (log.enabled(LogLevel::Warn) && transport::lanes(router).between_hosts.starts_with("tcp/")) {
     log.warn(
-        "UCX finds no InfiniBand or RoCE on this host, and takes TCP between hosts: tersum-info "
+        "UCX finds no InfiniBand or RoCE on this host, and uses TCP between hosts: tersum-info "
         "shows what it has");
   }
 }

@@ -80,9 +80,8 @@ void say_that_it_is_alone(const Config& config) {
   if (!log.enabled(LogLevel::Warn) || said.test_and_set()) return;
   log.warn(
       "this process is a job of its own, with one rank: no launcher has started it. Start several "
-      "ranks with tersum-run -n N, torchrun, mpirun or srun. If one is meant, set TERSUM_RANK=0 "
-      "and "
-      "TERSUM_SIZE=1.");
+      "ranks with tersum-run -n N, torchrun, mpirun or srun. If you want a single rank, set "
+      "TERSUM_RANK=0 and TERSUM_SIZE=1.");
 }
 
 }  // namespace

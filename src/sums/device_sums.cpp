@@ -79,7 +79,7 @@ std::shared_ptr<WorkState> DeviceSums::start(const CollectiveCall& given) {
   if (is_new && group_->rank() == 0 && !has_device_form(*known->second))
     session_.engine().logger().warn(
         call.coding.spec +
-        " has no GPU form, so sums are copied to host memory and compressed there");
+        " has no GPU kernels, so tensors are copied to host memory and compressed there");
   Status lack;  // The other ranks hear of it through the call.
   try {
     reserve(call);

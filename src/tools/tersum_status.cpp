@@ -220,7 +220,7 @@ std::string doing(const Json& rank) {
   if (const Json& call = rank.at("call"); !call.is_null()) {
     std::string text =
         "in " + printable(call.at("name")) + " for " + decimal(call.at("seconds"), "s");
-    const char* before = ", waits for rank ";
+    const char* before = ", waiting for rank ";
     for (const Json& peer : rank.at("waits_for")) text += std::exchange(before, ", ") + peer.dump();
     return text;
   }
@@ -237,16 +237,16 @@ std::string ends_of(const Json& link) {
 /// Prints who is slow now, and the figures that show it.
 void print_slowness(const Json& job) {
   const Json &verdict = job.at("slow_now"), &rank = job.at("slowest_rank");
-  std::string text = "not known before the job has made a few steps";
-  if (verdict == "nobody") text = "nobody; no rank is late, and no link stands out";
-  if (verdict == "rank") text = "rank " + rank.at("rank").dump() + " is late with its calls";
+  std::string text = "unknown until the job has run a few steps";
+  if (verdict == "nobody") text = "nobody; no rank is late, and no link is unusually slow";
+  if (verdict == "rank") text = "rank " + rank.at("rank").dump() + " is late (straggler)";
   if (verdict == "link") {
     text = "the link from " + ends_of(job.at("slowest_link")) + " is far slower than the others";
     if (rank.is_null()) text += ", and no rank is late";
   }
   print("slow now: {}\n", text);
   if (!rank.is_null()) {
-    print("slowest rank: {}; the others have waited {} longer within the last {}\n",
+    print("slowest rank: {}; the other ranks waited {} longer in the last {}\n",
           rank.at("rank").get<int>(), decimal(rank.at("seconds_behind"), "s"),
           decimal(rank.at("seconds"), "s"));
   }
@@ -273,7 +273,7 @@ void print_summary(const Json& job) {
   for (const Json& stuck : job.at("stuck")) {
     const Json& last = stuck.at("last_call");
     print("STUCK: rank {} {}; {}\n", stuck.at("rank").get<int>(), printable(stuck.at("reason")),
-          last.is_null() ? "no call of it is known" : "its last call is " + printable(last));
+          last.is_null() ? "its last call is unknown" : "its last call is " + printable(last));
   }
   if (const Json step = job.value("step_time", Json()); !step.is_null()) print_step_time(step);
   if (job.at("stuck").empty()) print_slowness(job);
@@ -287,13 +287,13 @@ void print_summary(const Json& job) {
   const auto megabytes = [&](const char* name) {
     return decimal(job.at("bytes").at(name).get<double>() * 1e-6, "MB");
   };
-  print("bytes saved: {}; training steps have sent {} in place of {}\n", megabytes("saved"),
+  print("bytes saved: {}; training steps sent {} instead of {}\n", megabytes("saved"),
         megabytes("sent"), megabytes("dense"));
 }
 
 void print_job(const Json& job) {
   print("job {}, {} ranks\n{:>5}  {:<20} {:>8} {:>8}  {}\n", printable(job.at("job")),
-        job.at("size").get<int>(), "rank", "host", "pid", "step", "doing");
+        job.at("size").get<int>(), "rank", "host", "pid", "step", "activity");
   for (const Json& rank : job.at("ranks")) {
     const auto cell = [&](const char* name) { return printable(rank.value(name, Json("-"))); };
     print("{:>5}  {:<20} {:>8} {:>8}  {}\n", cell("rank"), cell("host"), cell("pid"), cell("step"),
@@ -303,7 +303,7 @@ void print_job(const Json& job) {
 }
 
 int run(int count, char** arguments) {
-  CLI::App app("Asks running jobs what their ranks do, and who waits for whom.", "tersum-status");
+  CLI::App app("Shows what each rank of a running job is doing or waiting for.", "tersum-status");
   app.footer(
       "If you have given the job a TERSUM_SECRET, set the same here. Otherwise tersum-status "
       "takes\n"

@@ -28,7 +28,7 @@ def test_it_runs_on_the_cpu_and_an_exchange_says_so(tmp_path, call, warnings, li
     words = f"{call} --load {PLUGIN} -b 256K -e 256K --device"
     _, on_cpu = measure(tmp_path, f"{words} host", TERSUM_EMULATE=link)
     output, on_gpu = measure(tmp_path, f"{words} cuda", TERSUM_EMULATE=link)
-    assert on_gpu["memory"] == "cuda" and output.count("has no GPU form") == warnings
+    assert on_gpu["memory"] == "cuda" and output.count("has no GPU kernels") == warnings
     (expected,), (result,) = on_cpu["results"], on_gpu["results"]
     assert result["wrong"] == 0 and result["ratio"] > 1
     for figure in "ratio", "relative_l2_error", "max_abs_error":

@@ -188,9 +188,9 @@ bool ExchangeDevice::connect(const HostLayout& hosts, const Needs& needs) {
   if (is_first) report_blocking_waits_to(engine_.logger());
   if (is_first && engine_.transport().takes_device_memory())
     engine_.logger().warn(
-        "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that lets it): what makes a "
-        "thread wait inside CUDA behind Work::wait_on() may then keep the exchange from going on; "
-        "wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
+        "UCX uses CUDA here (GPUDirect RDMA, or a UCX_TLS that allows it), so a blocking CUDA "
+        "call after Work::wait_on() may stall the gradient exchange. "
+        "Call wait() first, or set TERSUM_DEVICE_STAGING=pinned and leave CUDA out of UCX_TLS");
   const gpu::DeviceGuard guard(device_);
   if (needs.looks_at_results) {  // There is state, which rank 0 may fetch at any time.
     on_all_ranks(session_, group_, [this] {

@@ -67,7 +67,7 @@ class ExchangeState::GradientWork final : public WorkState {
     const std::string reason = "gradient " + exchange->plan_->gradients[gradient_].key +
                                " has waited for " + std::to_string(waited.count()) + " ms: rank " +
                                std::to_string(ranks.group->world()) + " has not submitted " +
-                               missing + ", which it travels with";
+                               missing + ", which is sent together with it";
     if (warns) ranks.session->engine().logger().warn(reason);
     if (is_late) throw Error(Code::Timeout, reason);
   }

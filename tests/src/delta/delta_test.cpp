@@ -349,7 +349,7 @@ TEST(DeltaGather, RemembersWhatFitsOnTheSmallestHostAndSaysSo) {
   });
   const std::string log = ::testing::internal::GetCapturedStderr();
   EXPECT_NE(
-      log.find("a host has 25.0 kB for copies; a copy of the weights takes 40.0 kB, so 1 of 3"),
+      log.find("25.0 kB for the weight cache; a copy of the weights takes 40.0 kB, so 1 of 3"),
       std::string::npos)
       << log;
   for (const char* key : {"unplanned", "b", "c", "a"}) job.gather(key);

@@ -144,10 +144,10 @@ TEST(Waits, ALateRankIsLoggedAndSoIsWhenItGoesOn) {
   const std::string text = log.text();
   EXPECT_THAT(text, HasSubstr("warning: all_reduce #0 has waited for "));
   EXPECT_EQ(text.find("#1 "), std::string::npos) << text;
-  EXPECT_EQ(text.find("goes on"), std::string::npos) << text;
+  EXPECT_EQ(text.find("resumed after"), std::string::npos) << text;
   call(1);
   for (const Work& work : works) EXPECT_TRUE(succeeds(work));
-  EXPECT_EQ(log.count("all_reduce #0 goes on after "), 2) << log.text();
+  EXPECT_EQ(log.count("all_reduce #0 resumed after "), 2) << log.text();
 }
 
 TEST(Waits, GradientsThatNobodySubmitsAreLogged) {
@@ -162,7 +162,7 @@ TEST(Waits, GradientsThatNobodySubmitsAreLogged) {
     const Work work = exchange.submit(0, tensors[0].data());
     std::thread waiting([&] { work.wait(); });
     EXPECT_TRUE(log.comes("gradient first has waited for ", 2));
-    EXPECT_TRUE(log.comes(" has not submitted second, which it travels with", 2));
+    EXPECT_TRUE(log.comes(" has not submitted second, which is sent together with it", 2));
     EXPECT_TRUE(succeeds(exchange.submit(1, tensors[1].data())));
     waiting.join();
   });

@@ -75,7 +75,7 @@ def reduce_many_kinds(me):
 def test_any_tensors_give_all_ranks_the_same_bits_with_new_draws(job, hosts, capfd):
     first, *others = job(reduce_many_kinds, hosts=hosts)
     assert all(torch.equal(a, b) for other in others for a, b in zip(first, other))
-    assert "no GPU form" not in capfd.readouterr().err
+    assert "no GPU kernels" not in capfd.readouterr().err
 
 
 def sums_of_batch_norm(me):
