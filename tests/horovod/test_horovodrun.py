@@ -34,7 +34,7 @@ def test_flags_become_variables_and_the_programs_arguments_stay(tmp_path):
     flags += " --start-timeout 7 --network-interface lo --timeline-filename t.json MINE=1"
     arguments = ["--log", "-np", "--", "-pr", "$A 'b'"]
     done = start("horovodrun", *flags.split(), "python3", "-c", REPORT, *arguments, folder=tmp_path)
-    assert done.stderr == "horovodrun: Tersum has no use for --cycle-time-ms, --gloo\n"
+    assert done.stderr == "horovodrun: Tersum ignores --cycle-time-ms, --gloo\n"
     got, variables = json.loads(sorted(done.stdout.splitlines())[1].removeprefix("[1] "))
     assert got == arguments
     expected = """HOROVOD_RANK=1 HOROVOD_LOCAL_SIZE=2 HOROVOD_FUSION_THRESHOLD=2097152 MINE=1

@@ -161,5 +161,5 @@ def test_the_log_names_the_method_of_sync():
 def test_the_trial_of_tersum_auto_is_not_taken_for_training(tmp_path):
     variables = {"auto": "topk", "compressor": "topk", "log": "info", "emulate": "100Mbit/s"}
     output = launch(PROGRAMS / "plain.py", tmp_path, "ddp", **variables).output
-    assert "the trial agreed" in output and output.count("has no error feedback") == 1, output
+    assert "results verified" in output and output.count("has no error feedback") == 1, output
     assert "gradient exchange: " in output and "exchange: 1 gradient " not in output, output

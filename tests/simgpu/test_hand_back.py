@@ -12,7 +12,7 @@ from unchanged import LEAN, LEFT, TAKEN, run
 
 pytestmark = pytest.mark.long
 
-WIDTH, CAPTURED = 128, "because the program captures a pass of it into a CUDA graph"
+WIDTH, CAPTURED = 128, "because the program captures the model in a CUDA graph"
 FIXED = {"TERSUM_COMPRESSOR": LEAN}
 
 

@@ -71,7 +71,7 @@ def test_lora_under_zero3_sends_few_bytes_and_learns_as_the_plain_job_does(tmp_p
     options = {"hosts": "aabb", "device": device, "environment": ENVIRONMENT, "timeout": 900}
     plain = launch(*words, plain=True, **options).first
     ours = launch(*words, **options, auto="preset:lean", emulate="20mbit")
-    assert "weights: only their changes" in ours.output
+    assert "weight all-gather: delta-encoded" in ours.output
     first, middle, last = ours.first["losses"]
     assert first == plain["losses"][0] and first > middle > last
     assert last == pytest.approx(plain["losses"][-1], abs=0.2 * (first - last))

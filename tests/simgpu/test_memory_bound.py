@@ -191,7 +191,7 @@ def announced_and_taken(rank, ways):
             Voters(kind_of(model).voting_groups(), rank.device), model, kind_of(model).sizes()
         )
         for line in report._weights_line(Plan(survey.findings(), chosen)):
-            announced += 1e6 * float(re.search(r"take (\S+) MB on the GPUs of each host", line)[1])
+            announced += 1e6 * float(re.search(r"(\S+) MB cache per host in GPU memory", line)[1])
         expected += memory.shares_on_gpu(survey.facts, chosen)
         kept.append(model)
     taken = []

@@ -10,13 +10,13 @@ from .._library import ExchangeProgress, call
 
 LACKS_MARK = (
     "tersum: the host had no memory to keep the residuals of the last optimizer step, so this "
-    "checkpoint has those of later backward passes. Save right after an optimizer step"
+    "checkpoint has the residuals of later backward passes. Save right after an optimizer step"
 )
 
 
 DROPS_STATE = (
-    "tersum: this model goes on without error feedback, because %s. An unbiased compressor such as "
-    "preset:small keeps its bit width, and a biased one such as top-k is replaced by at least 8 "
+    "tersum: this model continues without error feedback, because %s. An unbiased compressor such "
+    "as preset:small keeps its bit width, and a biased one such as top-k is replaced by at least 8 "
     "bits per element. preset:lean needs no error feedback, so it works with any training loop"
 )
 

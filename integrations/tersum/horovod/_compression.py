@@ -110,6 +110,6 @@ def _tell_of_the_variable_for_sums() -> None:
 @functools.cache
 def _tell_of_overruling() -> None:
     logging.getLogger("tersum").warning(
-        "tersum: TERSUM_COMPRESSOR takes the place of the program's Compression.fp16. To keep "
+        "tersum: TERSUM_COMPRESSOR overrides the program's Compression.fp16. To keep "
         "fp16, unset that variable."
     )

@@ -93,7 +93,7 @@ def settings():
                 raise ValueError(f"{name}={value} is no number") from None
         elif name not in _NEEDLESS or is_on(name):
             reason = _NEEDLESS.get(name, "docs/reference/settings.md lists Tersum's settings")
-            warnings.warn(f"{name} has no meaning here: {reason}. Unset it.", stacklevel=4)
+            warnings.warn(f"{name} has no effect in Tersum: {reason}. Unset it.", stacklevel=4)
     if is_on("HOROVOD_STALL_CHECK_DISABLE") and not _settings.variable("TERSUM_STALL_WARNING_MS"):
         result["stall_warning_ms"] = 0
     return result

@@ -30,7 +30,7 @@ def _before_load(planner: Any, state_dict: Any, metadata: Any = None, *_: Any, *
         return
     if _patches.EXIT.is_active:  # The launcher would have its own listener for a spec with state.
         if dist.is_initialized() and dist.get_rank() == 0:
-            warn_of_resume("the job's compressor keeps none")
+            warn_of_resume("the job's compressor keeps no residuals")
         return
     from ._feedback.early import follow_load
 

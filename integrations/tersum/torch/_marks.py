@@ -163,10 +163,10 @@ def require_launcher(group: dist.ProcessGroup) -> None:
             raise NoLauncherError.of(
                 started, ". If it calls Tersum by itself later, raise TERSUM_JOIN_TIMEOUT_MS"
             )
-        doubt = f"there is no sign of Tersum's patches on {in_words(missing)} after {waited:.0f} s"
+        doubt = f"Tersum is still not active on {in_words(missing)} after {waited:.0f} s"
         if waited > max(grace, _torch_private.timeout_of(group)):
             raise dist.DistBackendError(f"{doubt}: {remedy()}")
         if waited > grace and not has_warned:
             has_warned = True
-            Log().warning("tersum: %s. Unless that is a late start, %s", doubt, remedy())
+            Log().warning("tersum: %s. Unless startup is just slow, %s", doubt, remedy())
         time.sleep(min(0.01 + waited / 4, 0.5))

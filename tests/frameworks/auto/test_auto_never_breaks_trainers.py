@@ -272,7 +272,7 @@ def fit(rank, kind):
 def test_fsdp_under_lightning_shows_whole_gradients_after_each_micro_batch():
     said = same(fit, "fsdp2", backend=None)
     assert "WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=none" in said
-    assert f"{LOCAL} would send gradients once in a step instead of 3 times" in said
+    assert f"{LOCAL} would send gradients once per step instead of 3 times" in said
 
 
 @pytest.mark.parametrize(

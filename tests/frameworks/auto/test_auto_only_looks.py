@@ -106,9 +106,9 @@ def on_a_fast_link(rank):
 
 @pytest.mark.ci(only=["share one host-fsdp2"])
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("why", ["share one host", "no clear gain", "unsupported"])
+@pytest.mark.parametrize("why", ["share one host", "no clear speedup", "unsupported"])
 def test_a_job_that_is_left_alone_cannot_tell(kind, why):
-    options = {"share one host": {"hosts": "aa"}, "no clear gain": {"before": on_a_fast_link}}
+    options = {"share one host": {"hosts": "aa"}, "no clear speedup": {"before": on_a_fast_link}}
     ours = run(observer, kind, why == "unsupported", auto=LEAN, **options.get(why, {}))
     assert ours.said.count(LEFT) == 1 and TAKEN not in ours.said
     assert (why in ours.said) == (why in options)

@@ -228,7 +228,7 @@ def test_lightning_logs_at_the_steps_of_its_own_metrics(tmp_path, kind, adapter)
     rows = (tmp_path / "csv/version_0/metrics.csv").read_text().splitlines()
     column = rows[0].split(",").index("step")
     assert sorted(row.split(",")[column] for row in rows[1:]) == list("11334")
-    assert said.count(f"Refuses has not taken {SPEC}") == 1
+    assert said.count(f"Refuses could not log {SPEC}") == 1
 
 
 @pytest.mark.parametrize(

@@ -128,7 +128,7 @@ def test_a_model_that_only_generates_gets_delta(kind):
     said = same(generates, kind, auto=LEAN, tolerance=0)
     assert said.count(ONLY_WEIGHTS) == 1
     assert float(re.search(r" sent .*\((\S+) %\)", said)[1]) < 20
-    assert re.search("not counted: the weights that .* gathered before its takeover", said)
+    assert re.search("not counted: .* the weights that .* before Tersum attached", said)
 
 
 def sizes_inside_a_summon(rank):
@@ -184,9 +184,9 @@ def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
     announced = re.findall(rf"{TAKEN} (?:the weights of )?\w+ of (\w+)", said)
     left_out = said.partition(" not counted: ")[2]
     assert announced == ["Net", "Inner", "Engine"]
-    assert "FSDPOnce (it has gathered its weights only once)" in left_out
-    assert "of Replicated (Tersum has seen no training step of it)" in left_out
-    assert "of Summoned (the program gathers its weights itself)" in left_out
+    assert "FSDPOnce (it all-gathered its weights only once)" in left_out
+    assert "of Replicated (Tersum has not seen it train)" in left_out
+    assert "of Summoned (the program does its own all-gathers)" in left_out
     for name in announced:
         assert f"{name} (" not in left_out
 

@@ -10,7 +10,7 @@ from horovod_support import Given, distributed, flat, init, rand, run
 pytestmark = pytest.mark.long
 
 SHAPE = (64, 64)
-LINE = "goes on without error feedback"
+LINE = "continues without error feedback"
 
 
 def trained(rank, letters, spec="preset:tiny", **settings):

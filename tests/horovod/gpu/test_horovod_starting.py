@@ -35,7 +35,7 @@ def test_variables_become_settings_without_a_warning(monkeypatch, variables, exp
 
 def test_variables_that_cannot_apply_are_named(monkeypatch):
     monkeypatch.setattr(os, "environ", {"HOROVOD_GPUS": "0", "HOROVOD_SIZE": "4"})
-    with pytest.warns(UserWarning, match="HOROVOD_GPUS has no meaning"):
+    with pytest.warns(UserWarning, match="HOROVOD_GPUS has no effect"):
         _environment.settings()
     _environment.check_size(4)
     with pytest.raises(ValueError, match="HOROVOD_SIZE is 4, but the job has 1"):

@@ -6,7 +6,7 @@ import pytest
 import tensorflow as tf
 
 hvd.init()
-FEEDBACK, LINE = "topk:ratio=0.05+ef", "goes on without error feedback"
+FEEDBACK, LINE = "topk:ratio=0.05+ef", "continues without error feedback"
 GRADIENT = np.random.default_rng(0).standard_normal(20_000, np.float32)
 
 

@@ -55,4 +55,4 @@ def test_the_compressor_overrules_fp16_with_one_line(caplog):
         optimizer.apply([keras.ops.convert_to_tensor(OWN)], [keras.Variable(np.zeros_like(OWN))])
         counters = optimizer.statistics()
         assert counters["sent_bytes"] < counters["dense_bytes"] / 6
-    assert caplog.text.count("TERSUM_COMPRESSOR takes the place") == (hvd.rank() == 0)
+    assert caplog.text.count("TERSUM_COMPRESSOR overrides") == (hvd.rank() == 0)

@@ -81,7 +81,9 @@ def test_each_state_has_a_line_since_each_may_send_over_the_link(state, monkeypa
         assert " Net" in report.line_on_state(record).splitlines()[0]
     record.reason = "why"
     monkeypatch.setattr(records, "every", [record])
-    assert ending._not_counted().startswith("not counted: Net (")
+    assert ending._not_counted().startswith(
+        "not counted: Tersum's byte counts exclude the traffic of Net ("
+    )
 
 
 def test_a_model_is_listed_before_any_decision_on_it():

@@ -121,7 +121,7 @@ def test_the_programs_own_call_gets_the_spec_as_its_default(tmp_path):
     )
     result = launch(program, tmp_path, auto=LEAN)
     assert result.first["sent_bytes"] < result.first["dense_bytes"] / 6
-    assert result.output.count("to the program, which has set it up itself") == 1
+    assert result.output.count("the program has already set up Tersum for it") == 1
 
 
 @pytest.mark.long
@@ -231,7 +231,7 @@ def test_an_optimizer_that_is_older_than_the_process_group_resumes(train):
 
 def test_all_calls_go_through_tersum_if_the_user_asks_for_that(train):
     output = train("ddp", auto=LEAN, emulate=SLOW, torch_all_calls="1").output
-    assert "all other calls go through tersum" in output
+    assert "all other collectives use tersum" in output
 
 
 def facts_of(gbit, backend_gbit=None, passes=1, has_replicas=False, ranks=16, work=1e-11):
@@ -294,4 +294,4 @@ def test_one_host_without_room_rules_delta_out_for_all(tmp_path):
     program = _with_little_host_memory(tmp_path)
     output = launch(program, tmp_path, "fsdp2", auto=LEAN, emulate=SLOW).output
     assert chosen(output)["torch_weights"] == "none"
-    assert re.search(r"WEIGHTS=delta would need \S+ kB on a host, which has 1.0 kB", output)
+    assert re.search(r"WEIGHTS=delta would need \S+ kB of memory per host, but only 1.0 kB", output)

@@ -281,7 +281,7 @@ def without_a_root(rank, is_trained):
 )
 def test_the_blocks_of_one_network_share_their_lines(is_trained, hosts, words):
     said = run(without_a_root, is_trained, auto=LEAN, hosts=hosts).said
-    assert said.count(words) == 1 and said.count("the same for the other blocks") == 1
+    assert said.count(words) == 1 and said.count("does the same for the other") == 1
 
 
 def fails_to_save(rank):

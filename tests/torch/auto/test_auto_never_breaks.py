@@ -146,7 +146,7 @@ def test_the_programs_hook_works_as_without_the_variable(kind, when, hosts):
 @pytest.mark.parametrize(("kind", "spec"), [("own", LEAN), ("own", "qint+ef"), ("fsdp1", "none")])
 def test_a_model_that_was_taken_over_gives_way_to_a_late_hook(kind, spec):
     said = same(with_hook, kind, 2, auto=spec, tolerance=LOSSY)
-    assert said.index(TAKEN) < said.index("has now registered a communication hook")
+    assert said.index(TAKEN) < said.index("has now registered its own communication hook")
 
 
 def with_own_collective(rank):
@@ -418,4 +418,4 @@ def test_a_host_keeps_room_for_the_state_that_its_optimizer_will_make(has_state)
     options = {"before": with_little_host_memory}
     options["environment"] = {"HALF_OF_WHAT_IS_FREE": str(int(1.5 * size))}  # and 0.75 for Adam
     said = run(offloaded, has_state, auto="none", **options).said
-    assert ("and no more fit" in said) != has_state and TAKEN in said
+    assert ("a larger cache does not fit" in said) != has_state and TAKEN in said

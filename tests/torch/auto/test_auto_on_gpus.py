@@ -91,7 +91,7 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
     mib = mib_for(output, "if each GPU has")
     output = job(mib=mib).output
     assert chosen_in(output) == [LEAN, "delta", "none"]
-    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) keeps its share"))
+    followed = job(mib=mib, **advised_in(output, r"(\S+=delta:share=gpu) would avoid PCIe"))
     assert chosen_in(followed.output) == [LEAN, "delta:share=gpu", "none"]
 
 
@@ -129,7 +129,7 @@ def test_a_host_keeps_room_for_the_offloaded_optimizer_of_zero3(train):
     prelude += f"survey.get = lambda *arguments: max(0, {3 * size // 2} - arguments[-1] // 2)"
     assert chosen_in(job(prelude=prelude).output)[1].startswith("delta")
     output = job("--zero", offload, prelude=prelude).output
-    assert chosen_in(output)[1] == "none" and "on a host, which has" in output
+    assert chosen_in(output)[1] == "none" and "of memory per host, but only" in output
 
 
 BUSY = """if True:

@@ -52,7 +52,10 @@ def test_a_job_that_never_trains_sends_its_weights_twice_and_gets_the_plain_bits
 @pytest.mark.parametrize(("passes", "hosts"), [(1, "ab"), (3, "aa")])
 def test_a_single_pass_or_a_single_host_gets_no_trial_and_a_line_only_for_the_link(passes, hosts):
     lines = re.findall("tersum.*", run(only_scores, passes, auto=LEAN, hosts=hosts).said)
-    line = "tersum: not counted: FSDPNet (it has gathered its weights only once)"
+    line = (
+        "tersum: not counted: Tersum's byte counts exclude the traffic of FSDPNet "
+        "(it all-gathered its weights only once)"
+    )
     assert lines == [line] * (hosts == "ab")
 
 
@@ -106,7 +109,7 @@ def test_a_host_keeps_room_for_an_optimizer_that_may_come_later():
     options = {"auto": LEAN, "before": with_little_host_memory}
     results, said = run(scores_around_training, **options)
     assert all(after < SIZE / 20 < SIZE / 5 < before for before, after in results)
-    assert said.count(ONLY_WEIGHTS) == 2 and said.count("only the changes of") == 1
+    assert said.count(ONLY_WEIGHTS) == 2 and said.count("% delta-encoded") == 1
     variables = {"TERSUM_DELTA_BYTES": "1G"}  # The user's limit needs no room beside it.
     assert run(scores_around_training, environment=variables, **options).results[0][0] < SIZE / 20
 
@@ -152,7 +155,7 @@ def tunes(rank, kind):
 )
 def test_a_host_with_room_for_most_of_the_copy_keeps_that_part_and_says_so(kind, options):
     said = same(tunes, kind, auto="none", **options)
-    line = r"only the changes of (\d+) %, lossless; their last values take (\S+) MB on each host"
+    line = r"(\d+) % delta-encoded \(lossless\), (\S+) MB cache per host;"
     percent, size = map(float, re.search(line, said).groups())
     assert 70 < percent < 83 and size == pytest.approx(percent * TUNED / 1e8, abs=0.06)
-    assert "travel whole" not in said  # The library does not warn of what was chosen.
+    assert "for the weight cache" not in said  # The library does not warn of what was chosen.

@@ -117,8 +117,8 @@ def test_a_model_gets_the_compressor_once_enough_of_it_is_unfrozen(kind, hosts):
     before, _, after = said.partition(f"with {LEAN} on 2 hosts")
     count = sum(one.numel() for one in Net().parameters())
     assert "tersum: " in before and f"gradients of {count:,} parameters: 4." in after
-    assert before.count("decides again on") == 1 and "decides again" not in after
-    assert "left it alone" not in after
+    assert before.count("re-evaluates") == 1 and "re-evaluates" not in after
+    assert "skipped it" not in after
     assert "measured before" not in after  # The trial of the head alone says nothing of the rest.
 
 
@@ -256,7 +256,7 @@ def unfreezes_inside_a_step(rank):
 def test_a_new_decision_waits_for_the_last_micro_batch():
     local = {"TERSUM_TORCH_ACCUMULATION": "local"}
     said = same(unfreezes_inside_a_step, auto=LEAN, environment=local)
-    assert said.count("decides again on") == 1
+    assert said.count("re-evaluates") == 1
 
 
 def trains_ddp(rank):

@@ -133,7 +133,7 @@ def trains_two(rank, order):
 def test_no_variables_repeat_a_run_whose_models_have_different_choices(order):
     said = run(trains_two, order, auto=LEAN).said
     assert TAKEN in said and LEFT in said
-    is_withdrawn = "the variables further up no longer repeat this run" in said
+    is_withdrawn = "the variables printed above no longer repeat this run" in said
     assert (REPEAT in said) == is_withdrawn == (order[0] == "large")
 
 
@@ -149,9 +149,9 @@ def limits_one_host(rank):
 
 def test_the_optimizer_of_one_host_takes_nothing_from_the_limit_of_another():
     said = run(trains, auto=LEAN, before=limits_one_host).said
-    assert "weights: only their changes" in said and REPEAT in said
+    assert "weight all-gather: delta-encoded" in said and REPEAT in said
 
 
 def test_no_variables_repeat_a_run_with_a_partial_copy():
     said = run(trains, auto=LEAN, environment={"TERSUM_DELTA_BYTES": str(SIZE // 2)}).said
-    assert "only the changes of" in said and REPEAT not in said
+    assert "% delta-encoded" in said and REPEAT not in said

@@ -138,7 +138,7 @@ def test_a_compressor_that_saves_no_bytes_is_never_chosen(bits, fields, is_offer
     assert len(choices.offers(facts, "bf16", OPEN)) == 1 + is_offered
     if not is_offered:
         reason = reasons.of_refusal(facts, Findings(facts, True, 2), "bf16", OPEN)
-        assert reason == "bf16 would save no bytes of its gradients"
+        assert reason.splitlines()[0] == "bf16 would save no bytes of its gradients"
 
 
 def test_a_choice_is_tried_if_the_trial_has_all_its_times():
@@ -152,7 +152,7 @@ def test_a_choice_is_tried_if_the_trial_has_all_its_times():
 
 def test_local_accumulation_is_advised_only_where_it_saves_time():
     advice = choices.advice_on_accumulation(TIMED, PLAIN)
-    assert "once in a step instead of 3 times. Set it only" in advice
+    assert "once per step instead of 3 times. Set it only" in advice
     fast = TIMED._replace(seconds={**TIMED.seconds, "none": 1e-11})
     for facts in REPLICATED, weights(TIMED, has_replicas=True), TIMED._replace(passes=1), fast:
         assert choices.advice_on_accumulation(facts, PLAIN) == ""
@@ -294,10 +294,11 @@ def test_a_host_must_have_room_for_both_shares_unless_the_user_has_set_them():
     def shortage(room, least=ONLY_LEAN):
         return memory.shortage(TIMED._replace(host_room=room), ALL, least)
 
-    need = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=local would need 6.0 GB on a host"
+    names = "TERSUM_TORCH_WEIGHTS=delta TERSUM_TORCH_ACCUMULATION=local"
+    need = f"{names} would need 6.0 GB of memory per host"
     assert shortage(6e9) == shortage(0, ALL) == ""
-    assert shortage(5e8) == f"{need}, which has 500.0 MB for it"
-    assert shortage(5e9) == f"{need}, which has 5.0 GB for it"  # The one module does not fit.
+    assert shortage(5e8) == f"{need}, but only 500.0 MB is available"
+    assert shortage(5e9) == f"{need}, but only 5.0 GB is available"  # The one module does not fit.
 
 
 LAYERED = weights(TIMED, parts=[Part(8, 3 * 10**9, 10**8)])
@@ -328,12 +329,12 @@ def test_a_gpu_that_shares_the_memory_of_its_host_gets_no_copy(monkeypatch):
         assert memory.is_integrated(torch.device("cuda", 0)) == flag
     facts = LAYERED._replace(host_room=0, is_integrated=True)
     assert memory.fitting(facts, LEAN, OPEN) == [PLAIN, ONLY_LEAN]
-    assert reasons.notes(facts, ONLY_LEAN, LEAN, OPEN)[0].endswith("whose GPU has no other memory")
+    assert reasons.notes(facts, ONLY_LEAN, LEAN, OPEN)[0].endswith("GPU shares that memory")
 
 
 def test_a_pinned_share_gets_advice_unless_the_user_has_pinned_it():
     facts = TIMED._replace(fewest_ranks_on_host=2)
-    words = "keeps its share off PCIe, for 1.5 GB of a GPU"
+    words = "would avoid PCIe copies, and use 1.5 GB more per GPU"
     expected = [
         f"TERSUM_TORCH_WEIGHTS=delta:share=gpu {words}",
         f"TERSUM_TORCH_ACCUMULATION=local:share=gpu {words}",
@@ -349,28 +350,57 @@ def test_a_model_that_is_left_alone_hears_why_and_what_overrules_that():
         findings = Findings(facts, result, facts.hosts, 125e6)
         return reasons.of_refusal(facts, findings, spec, fixed).splitlines()
 
-    add = f"add TERSUM_COMPRESSOR={LEAN} to compress it all the same"
+    add = f"add TERSUM_COMPRESSOR={LEAN} to compress the gradients anyway"
     assert reason(REPLICATED._replace(hosts=1), LEAN) == ["its ranks share one host", add]
-    assert reason(REPLICATED, LEAN, PLAIN) == ["its variables say so"]
+    assert reason(REPLICATED, LEAN, PLAIN) == ["your TERSUM_* variables turn all compression off"]
     assert reason(REPLICATED, "none") == [
         "it has no weights sharded across hosts, and only a compressor would save time",
-        "TERSUM_AUTO=none chooses nothing lossy",
+        "TERSUM_AUTO=none never chooses lossy compression",
     ]
     result = Result({}, {}, {}, {}, 125e6, "NCCL", ("ib0",), 0)
     assert reason(TIMED, LEAN, result=result) == [  # It names the fastest.
-        "there is no clear gain",
+        "there is no clear speedup",
         "in the trial, Tersum (ib0, 1 Gbit/s) took 8 % of NCCL's time: "
-        "5.6 s for a step's exchange, against 66 s",
+        "5.6 s of communication per step, versus 66 s",
         f"add TERSUM_COMPRESSOR={LEAN} TERSUM_TORCH_WEIGHTS=delta:share=gpu "
-        "TERSUM_TORCH_ACCUMULATION=local:share=gpu to take it over all the same",
+        "TERSUM_TORCH_ACCUMULATION=local:share=gpu to use Tersum anyway",
     ]
     assert reason(TIMED._replace(passes=1), "none", result=result)[-1] == (
-        "add TERSUM_TORCH_WEIGHTS=delta:share=gpu to take it over all the same"
+        "add TERSUM_TORCH_WEIGHTS=delta:share=gpu to use Tersum anyway"
     )
     tight = SMALL._replace(weights=None, gpu_room=1e6)
     (shortage, override), size = reason(tight, EF), amount(memory.gpu_bytes(tight, ONLY_EF))
-    assert shortage.startswith(f"TERSUM_COMPRESSOR={EF} would need {size} of a GPU, and only 1.0")
+    assert shortage.startswith(f"TERSUM_COMPRESSOR={EF} would need {size} per GPU, but only 1.0")
     assert override == f"if each GPU has {size} to spare, add TERSUM_COMPRESSOR={EF}"
+
+
+SLOW_LEAN = TIMED._replace(seconds={**TIMED.seconds, LEAN: 9e-9})
+
+
+@pytest.mark.parametrize(
+    ("facts", "spec", "fixed", "count"),
+    [
+        (TIMED, LEAN, OPEN, 1),
+        (SLOW_LEAN, LEAN, OPEN, 1),  # The fastest choice has no compressor.
+        (SLOW_LEAN._replace(gpu_room=1e6), LEAN, OPEN, 1),
+        (TIMED._replace(gpu_room=1e6), LEAN, OPEN, 1),
+        (TIMED._replace(host_room=0), LEAN, OPEN, 1),
+        (gradients(TIMED, hook_factor=0.1)._replace(bits={"none": 16, LEAN: 4}), LEAN, OPEN, 1),
+        (gradients(TIMED, dtypes=["bfloat16", "float32"]), "bf16", OPEN, 1),
+        (gradients(REPLICATED, dtypes=["bfloat16"]), "bf16", OPEN, 0),
+        (gradients(REPLICATED, small_elements=10**9), LEAN, OPEN, 0),
+        (TIMED, "none", OPEN, 0),
+        (TIMED, LEAN, Choices("none"), 0),
+    ],
+)
+def test_uncompressed_gradients_come_with_how_to_force_the_compressor(facts, spec, fixed, count):
+    """The advice is left out only if it would change nothing, or if the user has decided."""
+    if not count:
+        facts = facts._replace(bits={"none": 16, spec: 16})
+    result = Result({}, {}, {}, {}, 125e6, "NCCL", ("ib0",), 0)
+    refusal = reasons.of_refusal(facts, Findings(facts, result, facts.hosts), spec, fixed)
+    for lines in refusal.splitlines(), reasons.notes(facts, ONLY_WEIGHTS, spec, fixed):
+        assert sum(f"add TERSUM_COMPRESSOR={spec}" in line for line in lines) == count
 
 
 def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
@@ -379,11 +409,12 @@ def test_the_notes_name_what_the_user_has_fixed_and_what_is_not_used():
     assert reasons.notes(on_cpus, LEAN_DELTA, LEAN, OPEN) == []
     assert reasons.notes(on_cpus, DENSE_DELTA, "none", OPEN) == []
     assert reasons.notes(on_cpus, ONLY_LEAN, LEAN, OPEN) == [
-        "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial it was slower than whole weights"
+        "TERSUM_TORCH_WEIGHTS=delta is not used: in the trial it was slower than a full all-gather"
     ]
     for chosen in DENSE_DELTA, ONLY_WEIGHTS:
         assert reasons.notes(on_cpus, chosen, LEAN, OPEN) == [
-            f"{LEAN} is not used: in the trial it saved less than a fifth of that time"
+            f"{LEAN} is not used: in the trial it saved less than 20 % of the communication time",
+            f"add TERSUM_COMPRESSOR={LEAN} to compress the gradients anyway",
         ]
     (note,) = reasons.notes(fsdp, LEAN_DELTA, LEAN, OPEN)
     assert note.startswith("TERSUM_TORCH_ACCUMULATION=local would send gradients once")

@@ -106,7 +106,7 @@ def interrupted_while_scoring(rank):
 
 def test_an_interrupted_decision_on_weights_is_not_repeated():
     said = run(interrupted_while_scoring, auto=LEAN).said
-    assert TAKEN not in said and "gather whole weights" not in said
+    assert TAKEN not in said and "the weight all-gathers of" not in said
     assert "not counted" in said
 
 

@@ -32,7 +32,7 @@ def test_a_usual_job_has_a_start_message_and_two_summaries():
 
 def test_the_estimate_that_decides_is_printed_for_those_who_ask():
     said = run(trains, "ddp", 1, auto=LEAN, environment={"TERSUM_LOG": "info"}).said
-    assert re.search(r"\d m?s for a step's exchange, against \d", said)
+    assert re.search(r"\d m?s of communication per step, versus \d", said)
 
 
 def prefers_weights_alone(rank):
@@ -45,7 +45,7 @@ def test_weights_alone_get_their_summary(kind):
     said = run(trains, kind, auto=LEAN, before=prefers_weights_alone).said
     assert "takes over only the weights" in said
     assert "tersum: 10 steps with uncompressed gradients" in said
-    assert ("not counted: the gradients of" in said) == (kind == "fsdp1")
+    assert ("exclude the traffic of the gradients of" in said) == (kind == "fsdp1")
 
 
 def trains_a_part(rank):

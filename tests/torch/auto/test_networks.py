@@ -98,7 +98,7 @@ def test_it_takes_the_network_that_the_backend_is_told_to_use(kind, backend, var
 def test_a_backend_with_a_faster_way_keeps_the_job(variables, before):
     start = two_networks(10, 1000, **variables)
     said = run(job, "ddp", auto=LEAN, start=start, before=before).said
-    assert f"{LEFT} there is no clear gain" in said and f"Tersum ({SLOW}, " in said
+    assert f"{LEFT} there is no clear speedup" in said and f"Tersum ({SLOW}, " in said
 
 
 @pytest.mark.ci(only=["ab-0"])

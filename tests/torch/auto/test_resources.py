@@ -265,7 +265,7 @@ def gains_nothing(rank):
 
 def test_a_job_that_is_left_alone_after_the_trial_gets_all_back():
     outcome = run(gains_nothing, auto=LEAN, hosts="aab")
-    assert f"{LEFT} there is no clear gain" in outcome.said
+    assert f"{LEFT} there is no clear speedup" in outcome.said
     assert outcome.results == [[{}, {}, {}]] * 3
 
 

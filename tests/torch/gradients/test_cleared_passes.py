@@ -290,7 +290,7 @@ def launched(rank):
 @pytest.mark.ci
 def test_an_unchanged_script_gets_no_error(job, capfd):
     job(launched, backend="gloo", device="cpu", environment={"TERSUM_COMPRESSOR": TINY})
-    assert capfd.readouterr().err.count("goes on without error feedback") == 1
+    assert capfd.readouterr().err.count("continues without error feedback") == 1
 
 
 def stateless(rank):

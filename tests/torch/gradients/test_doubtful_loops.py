@@ -15,7 +15,7 @@ from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 
 pytestmark = [pytest.mark.long(on="gpus"), pytest.mark.long]
 
-TOPK, LINE = "topk:ratio=0.05+ef", "goes on without error feedback"
+TOPK, LINE = "topk:ratio=0.05+ef", "continues without error feedback"
 
 
 def compare(rank, loop, spec=TOPK, **options):

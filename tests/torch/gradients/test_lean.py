@@ -233,7 +233,7 @@ def change_the_compressor(rank):
 @pytest.mark.ci(on="gpus")
 def test_residuals_that_lean_cannot_take_get_a_warning(job):
     (message,), others = job(change_the_compressor)
-    assert "resumes without those of the checkpoint" in message and not others
+    assert "resumes without the saved residuals" in message and not others
 
 
 def descend(rank, kind, states, steps):

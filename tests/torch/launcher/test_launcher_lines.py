@@ -41,18 +41,39 @@ def plan(*chosen, result=RESULT, hosts=2, weights=WEIGHTS, **gradients):
         (plan(EXACT), {}, "11 bits each, lossless"),
         (plan("bf16+lossless"), {}, "11 bits each, lossy"),
         (plan("bf16", dtype="float32"), {}, "16 bits each, lossy"),
-        (plan("bf16"), {}, "uncompressed, because they are bf16 already"),
+        (plan("bf16", dtypes=["bfloat16"]), {}, "uncompressed, because they are bf16 already"),
+        (plan("bf16", dtypes=["bfloat16", "float32"]), {}, "16 bits each, lossy"),
+        (plan(LEAN, dtypes=["float32", "float64"]), {}, "4.3 bits each except for float64, lossy"),
+        (
+            plan(LEAN, result=None, dtypes=["float32", "float64"]),
+            {},
+            "compressed except for float64, lossy",
+        ),
+        (
+            plan(LEAN, small_elements=1500, dtypes=["float64"]),
+            {},
+            "uncompressed, because float64 cannot be compressed",
+        ),
+        (
+            plan(LEAN, small_elements=1500, dtypes=["float32", "float64"]),
+            {},
+            "uncompressed, because float64 cannot be compressed, and the others are too small",
+        ),
         (plan(LEAN, result=None), {}, "compressed, lossy"),
-        (plan(LEAN, small_elements=1500), {}, "uncompressed, because all their messages are small"),
+        (
+            plan(LEAN, small_elements=1500),
+            {},
+            "uncompressed, because they are too small to compress",
+        ),
         (
             plan("fp16", "none", "local"),
             {},
-            "compressed, lossy; micro-batches are summed in each host",
+            "compressed, lossy; micro-batches accumulate on each host",
         ),
         (
             plan("none"),
             {"*": LEAN},
-            "lossy where the compressor or a rule is. The trial ignores the rules",
+            "lossy if their compressor or rule is lossy. The trial ignores the rules",
         ),
     ],
 )
@@ -62,20 +83,24 @@ def test_the_line_on_gradients_says_whether_they_lose_anything(given, rules, wor
 
 
 def test_the_line_on_weights_says_where_their_last_values_lie():
-    changes = "only their changes, lossless; their last values take 3.0 kB {} each host"
+    changes = "delta-encoded (lossless), 3.0 kB cache per host{}"
     for spec, on_gpus, words in [
         ("none", True, "uncompressed"),
-        ("qint:bits=8", True, "qint:bits=8, lossy"),
-        ("delta", False, changes.format("on")),
-        ("delta", True, changes.format("pinned on")),
-        ("delta:share=gpu", True, changes.format("on the GPUs of")),
+        ("qint:bits=8", True, "qint:bits=8 (lossy)"),
+        ("delta", False, changes.format("")),
+        ("delta", True, changes.format(" in pinned memory")),
+        ("delta:share=gpu", True, changes.format(" in GPU memory")),
     ]:
-        assert report._weights_line(plan(LEAN, spec, on_gpus=on_gpus)) == [f"weights: {words}"]
+        lines = report._weights_line(plan(LEAN, spec, on_gpus=on_gpus))
+        assert lines == [f"weight all-gather: {words}"]
     assert report._weights_line(plan(LEAN, weights=None)) == []
 
 
 def test_a_compressor_that_saves_no_time_gets_a_warning():
-    took = "the trial agreed with NCCL, and Tersum took {} % of its time (measured {})"
+    took = (
+        "startup trial: results verified, and Tersum took {} % of NCCL's communication time "
+        "(measured {})"
+    )
     warning, whole = (
         "Warning: compression saves no time on this link",
         took.format(100, "with 1.00 MB"),
@@ -93,10 +118,11 @@ def test_a_model_whose_gradients_stay_with_the_backend_is_announced():
     assert report.line_on_state(Record("Tanh", State.ONLY_WEIGHTS, plan=given)).splitlines() == [
         "takes over only the weights of Tanh on 2 hosts (a, 10 Gbit/s)",
         "gradients: uncompressed, through NCCL",
-        "weights: only their changes, lossless; their last values take 3.0 kB on each host",
-        "the trial agreed with NCCL, and Tersum took 80 % of its time (measured with 1.00 MB)",
+        "weight all-gather: delta-encoded (lossless), 3.0 kB cache per host",
+        "startup trial: results verified, and Tersum took 80 % of NCCL's communication time "
+        "(measured with 1.00 MB)",
         "a note",
-        "with this alone, the results are bitwise identical to those without TERSUM_AUTO. "
+        "this model's results are bitwise identical to those without TERSUM_AUTO. "
         "Unset it to turn Tersum off",
     ]
 
@@ -136,5 +162,5 @@ def test_a_job_without_optimizer_steps_gets_the_totals_of_its_models(monkeypatch
         "tersum: in total, rank 3 sent 3.0 kB instead of 8.0 kB (37.5 %) for 2 models "
         "between hosts",
         "tersum:   rank 3 fetched 1.5 kB for checkpoints",
-        "tersum:   not counted: Tanh (why); ReLU (why)",
+        "tersum:   not counted: Tersum's byte counts exclude the traffic of Tanh (why); ReLU (why)",
     ]

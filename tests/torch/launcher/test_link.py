@@ -83,4 +83,4 @@ def test_another_model_with_slower_transfers_says_nothing_of_the_link(monkeypatc
 def test_the_launcher_runs_the_trial_for_its_lines(tmp_path):
     output = launch(LOOP, tmp_path, "--steps", 1, compressor="preset:lean", emulate="10mbit").output
     assert float(re.search(r"on 2 hosts \((\S+) Mbit/s", output)[1]) < 15  # less under load
-    assert int(re.search(r"agreed with Gloo, and Tersum took (\d+) %", output)[1]) < 50
+    assert int(re.search(r"verified, and Tersum took (\d+) % of Gloo", output)[1]) < 50

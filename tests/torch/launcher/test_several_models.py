@@ -122,8 +122,8 @@ def left_to_the_program(rank):
 def test_the_last_line_names_what_it_leaves_out(capfd):
     run(left_to_the_program)
     left_out = unwrapped(capfd.readouterr().err).partition(" not counted: ")[2]
-    assert "FSDPOwn (the program handles it itself)" in left_out
-    assert "FSDPAlone (the program gathers its weights itself)" in left_out
+    assert "FSDPOwn (the program manages this model)" in left_out
+    assert "FSDPAlone (the program does its own all-gathers)" in left_out
     assert "128 trained parameters of FSDPLate outside of fully_shard()" in left_out
     assert "Evaluated" not in left_out
 

@@ -195,8 +195,8 @@ def bypasses_ddp(rank):
 @pytest.mark.long
 def test_a_job_that_bypasses_ddp_is_warned_once_two_passes_have_followed_collectives():
     (warning,), _ = run(bypasses_ddp, compressor=LEAN)
-    assert f"not compressed, in spite of {LEAN}" in warning
-    assert warning.endswith("for the forward pass, and not the module inside it")
+    assert f"not compressed, despite {LEAN}" in warning
+    assert warning.endswith("for the forward pass, not the module that it wraps")
 
 
 def exits(_, status):

@@ -131,7 +131,7 @@ def sums_inside_hosts(me):
 def test_a_host_keeps_the_sums_of_the_modules_that_fit_its_budget(job, capfd):
     job(sums_inside_hosts, hosts="aab", device="cpu", environment={"TERSUM_DELTA_BYTES": "456"})
     said = capfd.readouterr().err
-    assert said.count("needs 1.3 kB on a host, which has 0.5 kB for it. So 2 of 4 modules") == 1
+    assert said.count("needs 1.3 kB per host, but only 0.5 kB is available. So 2 of 4 modules") == 1
     assert "Free host memory" in said and "unfrozen" not in said and "was closed" not in said
 
 

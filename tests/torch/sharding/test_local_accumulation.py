@@ -293,7 +293,7 @@ def with_little_room(me, kind, weights):
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_modules_without_room_cross_in_every_pass(job, capfd, kind, budget, weights):
     job(with_little_room, kind, weights, hosts="ab", environment={"TERSUM_DELTA_BYTES": budget})
-    assert capfd.readouterr().err.count("1 of 4 modules cross the link in every micro-batch") == 1
+    assert capfd.readouterr().err.count("1 of 4 modules send their gradients after every") == 1
 
 
 def unfreezes(me, kind):

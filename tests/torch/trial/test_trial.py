@@ -255,7 +255,7 @@ def test_all_ranks_repeat_a_trial_that_has_failed_over_rdma(
 ):
     found = run_ranks(fails_over_rdma, has_rdma, failures, hosts="ab", backend="gloo")
     assert found == [(outcome, runs)] * 2
-    assert capfd.readouterr().err.count("repeats its trial over TCP, because over RDMA") == has_rdma
+    assert capfd.readouterr().err.count("repeats its trial over TCP, because RDMA") == has_rdma
 
 
 def objections(rank, specs):

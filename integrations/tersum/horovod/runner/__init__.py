@@ -40,7 +40,7 @@ def run(
     options = {name: others.pop(name, None) for name in _USED}
     ignored = [name for name, value in others.items() if value and name not in _NEEDLESS]
     if ignored:
-        warnings.warn(f"run() has no use for {', '.join(ignored)}", stacklevel=2)
+        warnings.warn(f"run() ignores {', '.join(ignored)}", stacklevel=2)
     options.update(hosts=hosts or None, num_proc=ranks)
     command, variables, _ = _options.translate(options)
     package = str(Path(__file__).absolute().parents[3])

@@ -74,5 +74,5 @@ def translate(given: dict[str, Any]) -> tuple[list[str], dict[str, str], str]:
         command += ["--elastic", f"--max-restarts={options.pop('reset_limit', -1)}"]
     silent = ("verbose", "disable_cache")
     ignored = [_flag(name) for name, value in options.items() if value and name not in silent]
-    notice = f"Tersum has no use for {', '.join(ignored)}" if ignored else ""
+    notice = f"Tersum ignores {', '.join(ignored)}" if ignored else ""
     return [*command, "--"], variables, notice

@@ -121,7 +121,8 @@ class _DistributedOptimizer(_Distributed):
         reducer = self._reducer
         if self._told_to_synchronize and reducer.is_combined and not self._skips:
             warnings.warn("optimizer.step() called without optimizer.skip_synchronize() context after "
-                          "optimizer.synchronize(). Gradients are combined once all the same; leave synchronize() out.")
+                          "optimizer.synchronize(). Gradients are still reduced only once; "
+                          "remove synchronize().")
         if reducer.step is not None or not (self._skips or closure):
             reducer.complete()
         if closure is None:

@@ -138,4 +138,4 @@ def offer_spec(tracker: Any, write: Callable[[], object]) -> None:
     try:
         write()
     except Exception as error:
-        Log().warning("tersum: %s has not taken %s: %s", type(tracker).__name__, SPEC, error)
+        Log().warning("tersum: %s could not log %s: %s", type(tracker).__name__, SPEC, error)

@@ -102,4 +102,4 @@ def warn_if_loaded_directly(attachment: Attachment, optimizer: Any) -> None:
     inner = getattr(optimizer, "optimizer", optimizer)
     parameters = parameters_of(inner) if entry.reloaded and isinstance(inner, Optimizer) else []
     if attachment.has_state and any(one in entry.reloaded for one in parameters):
-        attachment.resume_without("only the engine's save_checkpoint() saves them")
+        attachment.resume_without("only the engine's save_checkpoint() saves the residuals")

@@ -301,7 +301,7 @@ class Checkpoints:
             )
             return
         if job["has_residuals"] and not self._steps.native.has_state:
-            _warn("this compressor keeps no residuals, so the job drops those of the checkpoint")
+            _warn("this compressor keeps no residuals, so the job drops the saved residuals")
         self._steps.native.load([as_bytes([*shard["parts"].values()][0]["library"])], False)
         if self._is_sync and self._member.any(not is_own):
             raise ValueError(
@@ -394,7 +394,7 @@ class Checkpoints:
             lost.append("any steps that other members had made since the last sync round")
         if lost and self._steps.index == self._member.rank == 0:
             _warn(
-                f"the elastic job resumes without {' and '.join(lost)}. To keep all, save "
+                f"the elastic job resumes without {' and '.join(lost)}. To keep all state, save "
                 "job.state_dict(all_ranks=True), or let each rank save and load its own. Then "
                 "start members of the same size"
             )

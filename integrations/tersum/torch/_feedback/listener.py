@@ -262,7 +262,7 @@ class Feedback(StepListener):
             if step is not None and self.is_stateful:
                 self.source.reset()
                 if not any(backend.rank() for backend in ranks):
-                    boundary.warn_of_resume("a rank could not save its own")
+                    boundary.warn_of_resume("a rank could not save its residuals")
             if step is not None and self.scales is not None:
                 self.scales.load({})
             load()

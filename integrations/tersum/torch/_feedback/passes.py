@@ -139,8 +139,8 @@ class Passes(LoopWatch):
         self.source.reset()
         if self._is_first:
             Log().warning(
-                "tersum: this model's gradients go uncompressed from now on, because %s. "
-                "preset:lean suits any loop",
+                "tersum: this model's gradients are sent uncompressed from now on, because %s. "
+                "preset:lean works with any training loop",
                 doubt.reason,
             )
 

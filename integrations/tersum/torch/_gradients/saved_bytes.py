@@ -45,8 +45,8 @@ def residuals_in(saved: Tensor) -> dict[str, Tensor]:
 def warn_of_dropped_residuals() -> None:
     """Logs once per process that a stateless compressor ignores loaded residuals."""
     Log().warning(
-        "tersum: this compressor keeps no residuals, so the run resumes without those of the "
-        "checkpoint. They hold what compression had left out of the last steps' gradients"
+        "tersum: this compressor keeps no residuals, so the run resumes without the saved "
+        "residuals. They hold the compression error of the last steps' gradients"
     )
 
 

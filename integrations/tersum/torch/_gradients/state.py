@@ -136,7 +136,7 @@ def at_one_step(states: Sequence[Parts], backends: Sequence[_groups.Backend]) ->
         return list(states)
     if not any(one.rank() for one in backends):
         Log().warning(
-            "tersum: the ranks have saved in different steps, %d to %d. Each keeps its residuals",
+            "tersum: the ranks have saved in different steps, %d to %d. All residuals are kept",
             min(found),
             max(found),
         )

@@ -85,7 +85,7 @@ def _watch_backends(store: dist.Store, size: int, waited: float) -> None:
         raise _OtherBackendError(f"or Tersum's patches are missing on {_marks.in_words(missing)}")
     if _WARNING_SECONDS <= waited < _WARNING_SECONDS + 1:
         Log().warning(
-            "tersum: there is no sign of Tersum's patches on %s. Unless that is a late start, %s",
+            "tersum: Tersum is not active yet on %s. Unless startup is just slow, %s",
             _marks.in_words(missing),
             _marks.remedy(),
         )

@@ -49,7 +49,7 @@ def own_state(states: list[dict[str, Any]], backend: _groups.Backend) -> dict[st
     if min(counts) == 1:
         return found[0]
     if backend.rank() == 0:
-        warn_of_resume(f"rank {counts.index(0)} has not loaded its own", "the state of sync()")
+        warn_of_resume(f"rank {counts.index(0)} has not loaded its state", "the state of sync()")
     return None
 
 

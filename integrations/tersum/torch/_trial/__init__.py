@@ -208,7 +208,7 @@ def _turn_to_tcp(voters: Voters, objection: Objection) -> bool:
     _library.avoid_rdma()
     if dist.get_rank() == min(ranks):
         cause = str(objection).removesuffix(f". {_REPORT}")
-        _output.write(f"tersum: repeats its trial over TCP, because over RDMA {cause}")
+        _output.write(f"tersum: repeats its trial over TCP, because RDMA failed: {cause}")
     return True
 
 

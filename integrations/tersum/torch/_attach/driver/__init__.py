@@ -35,10 +35,10 @@ from . import actions
 _GROWTH = 1.5  # An uncompressed model is looked at again if it trains so many times more elements.
 _REASONS = {
     Event.MADE: ending.UNTRAINED,
-    Event.CAPTURED: "the program captures a pass of it into a CUDA graph, which only its own "
-    "backend can join. Turn the graphs off to keep Tersum",
+    Event.CAPTURED: "the program captures the model in a CUDA graph, which can include only the "
+    "collectives of the program's own backend. Turn CUDA graphs off to keep using Tersum",
     Event.PRIVATE: reasons.PRIVATE,
-    Event.OWN_HOOK: "the program has now registered a communication hook of its own",
+    Event.OWN_HOOK: "the program has now registered its own communication hook",
     Event.OWN_COLLECTIVE: "the program has now replaced a collective of fully_shard()",
     Event.OWN_REDUCER: "Tersum needs DDP's buckets: do not set optimize_ddp='python_reducer'",
 }
@@ -217,7 +217,7 @@ def gather(model: Any, policy: Policy, part: int | None) -> None:
         record.has_scored = True
         record.notes.is_settled |= not kind.has_shards()
         if not is_left_to_program(model, policy) and not record.notes.is_settled:
-            reason = ending.UNTRAINED if part else "the program gathers its weights itself"
+            reason = ending.UNTRAINED if part else "the program does its own all-gathers"
             tell(policy, model, Event.SCORED, reason)
     if part is None:
         return

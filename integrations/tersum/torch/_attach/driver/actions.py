@@ -86,7 +86,7 @@ def _drop_loaded(model: Any, groups: Groups) -> None:
     loaded = record_of(model).loaded
     had_residuals = loaded is not None and loaded.has_residuals
     if (residuals.release(model) or had_residuals) and is_first_rank(groups):
-        warn_of_resume(f"{AUTO} leaves the model alone")
+        warn_of_resume(f"{AUTO} skips the model")
 
 
 def _list(model: Any, _: Policy, reason: str) -> None:
@@ -114,7 +114,7 @@ def _note_load(model: Any, _: Policy, loaded: Any) -> None:
 def _note_gather(model: Any, policy: Policy, part: int) -> None:
     """Notes that a part of a model has gathered its weights."""
     if not record_of(model).gathered:
-        _list(model, policy, "it has gathered its weights only once")
+        _list(model, policy, "it all-gathered its weights only once")
     record_of(model).gathered.add(part)
 
 
@@ -208,7 +208,7 @@ def _choose(
         verdict = choice.carry_out(follow, undo)
     except Withdrawal:  # The rank that has withdrawn keeps what it has of the model.
         _drop_loaded(model, groups)
-        return Outcome(State.WITHDRAWN, "a rank has left the job alone")
+        return Outcome(State.WITHDRAWN, "Tersum has turned itself off on one rank")
     except Objection as objection:
         _tear_down(model)
         if not is_trained:  # A line says so if its all-gathers cross hosts.
@@ -229,7 +229,7 @@ def _decide_weights(model: Any, policy: Policy, _: int) -> Outcome:
     """Takes over the all-gathers of an untrained model, if that pays."""
     record_of(model).notes.is_tried = True
     if record_of(model).state is State.SEEN:
-        _list(model, policy, "an error has interrupted the decision on its weights")
+        _list(model, policy, "an error interrupted the setup of its weight all-gathers")
     with _agreement.called_by(is_launcher=True):
         left = _choose(model, policy, False, lambda chosen: _gather_weights(model, chosen.weights))
     return left or _gathering(model)
@@ -332,7 +332,7 @@ def _renew(model: Any, _: Policy, optimizers: Sequence[Any] | None) -> None:
 
 def _reopen(model: Any, *_: Any) -> Outcome:
     """Makes a model undecided again, and says why."""
-    ending.remark(model, "decides again on {}, because the program now trains more of it")
+    ending.remark(model, "re-evaluates {}, because the program now trains more of its parameters")
     _tear_down(model, keeps_weights=True)  # A rank that has withdrawn would keep them too.
     return Outcome(State.WEIGHTS if untrained.gatherer_of(model) else State.SEEN)
 
@@ -362,8 +362,8 @@ def _step_aside(model: Any, policy: Policy, _: None) -> Outcome:
     """Leaves a model to the program. One that an adapter has set up is still counted."""
     kind_of(model).warn_of_replaced_hook(is_certain=False)
     if policy.chooses:
-        ending.remark(model, "leaves {} to the program, which has set it up itself")
-    return Outcome(State.OWN, "" if attachment_of(model) else "the program handles it itself")
+        ending.remark(model, "skips {}, because the program has already set up Tersum for it")
+    return Outcome(State.OWN, "" if attachment_of(model) else "the program manages this model")
 
 
 def _warn(model: Any, *_: Any) -> None:
@@ -371,7 +371,7 @@ def _warn(model: Any, *_: Any) -> None:
     record = record_of(model)
     record.notes.is_bypassed, record.reason = True, "the collectives that the program has replaced"
     ending.say_pending(record)
-    ending.remark(model, "Warning: {} now bypasses Tersum in a collective of the program's own")
+    ending.remark(model, "Warning: {} now bypasses Tersum in a custom collective")
 
 
 BY_NAME: dict[Action, Callable[[Any, Policy, Any], Outcome | None]] = {

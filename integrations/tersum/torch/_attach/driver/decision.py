@@ -154,7 +154,8 @@ class Decision:
     def _require_resources(self, survey: Survey) -> None:
         """Raises Objection if the program cannot spare what new connections would take."""
         if reason := resources.shortage([one.size() for one in self._opened], survey.ranks_here):
-            raise Objection(reason)
+            force = reasons.how_to_force(survey.facts, self._spec, self._fixed)
+            raise Objection(f"{reason}\n{force}" if force else reason)
 
     def _measure(self, survey: Survey, facts: Facts) -> Facts:
         """Runs the trial for the choices that fit, and returns `facts` with its times.

@@ -260,7 +260,7 @@ def advice_on_accumulation(facts: Facts, chosen: Choices) -> str:
     if step_seconds(facts, with_sums) >= step_seconds(facts, chosen):  # as with BACKEND
         return ""
     return (
-        f"{local.VARIABLE}={local.LOCAL} would send gradients once in a step instead of "
+        f"{local.VARIABLE}={local.LOCAL} would send gradients once per step instead of "
         f"{facts.passes} times. Set it only if the program neither reads nor changes .grad "
         "between micro-batches"
     )

@@ -232,17 +232,17 @@ def shortage(facts: Facts, choices: Choices, least: Choices) -> str:
     names, room = assignments(choices, least), facts.host_room
     if lacks_gpu(facts, choices, least):
         return (
-            f"{names} would need {amount(gpu_bytes(facts, choices))} of a GPU, and only "
-            f"{amount(facts.gpu_room)} are sure to stay free: TERSUM_AUTO takes at most 5 % for "
-            "all models together"
+            f"{names} would need {amount(gpu_bytes(facts, choices))} per GPU, but only "
+            f"{amount(facts.gpu_room)} is available: TERSUM_AUTO uses at most 5 % of GPU memory "
+            "for all models together"
         )
     if (size := host_bytes(facts, choices)) > max(room, host_bytes(facts, least)):
-        words = f"{names} would need {amount(size)} on a host"
+        words = f"{names} would need {amount(size)} of memory per host"
         if facts.is_integrated:
-            return f"{words}, whose GPU has no other memory"
+            return f"{words}, but the integrated GPU shares that memory"
         may_be_partial = choices.weights == DELTA != least.weights
         if not may_be_partial or served_fraction(facts, choices) < _LEAST_PART:
-            return f"{words}, which has {amount(room)} for it"
+            return f"{words}, but only {amount(room)} is available"
     return ""
 
 
@@ -280,8 +280,8 @@ def advice(facts: Facts, choices: Choices, fixed: Choices) -> list[str]:
     It returns nothing if the backend keeps the gradients, which such a variable would change.
     """
     return [
-        f"{name}={_ON_GPU[value]} keeps its share off PCIe, for "
-        f"{amount(share_bytes(facts, value))} of a GPU"
+        f"{name}={_ON_GPU[value]} would avoid PCIe copies, and use "
+        f"{amount(share_bytes(facts, value))} more per GPU"
         for name, value, given in zip(VARIABLES, choices, fixed)
         if facts.gradients.on_gpus and value in _ON_GPU and not given
         if choices.compressor != BACKEND and copied_fraction(facts, choices) == 1

@@ -30,7 +30,7 @@ from ..states import State
 from . import host, report, summary
 from .report import Tallies, say
 
-UNTRAINED = "Tersum has seen no training step of it"
+UNTRAINED = "Tersum has not seen it train"
 
 # These models are decided, and wait with their lines until they learn. Only their first rank knows.
 _pending: dict[Record, tuple[weakref.ref[Any], Tallies]] = {}
@@ -89,7 +89,7 @@ def _announce_gathers() -> None:
         plan = record.plan
         spec = plan.chosen.weights if plan and plan.findings.facts.weights else NONE
         if spec == NONE and record.weights:
-            say(f"lets {record.name} gather whole weights again")
+            say(f"no longer compresses the weight all-gathers of {record.name}")
         had_line, record.weights = bool(record.weights), "" if spec == NONE else spec
         if record.weights and not had_line:
             report.say_of(record, tallies, report.announcement_of_gathers(record))
@@ -235,8 +235,8 @@ def _report(rank: int) -> None:
 def _left_out(record: Record) -> list[str]:
     """Returns what the summary does not count of a model. Each entry may be ""."""
     is_left = record.state in (State.DECLINED, State.RELEASED)
-    reason = f"{policy.AUTO} has left it alone" if is_left else record.reason
-    earlier = f"the weights that {record.name} gathered before its takeover"
+    reason = f"{policy.AUTO} skipped it" if is_left else record.reason
+    earlier = f"the weights that {record.name} all-gathered before Tersum attached"
     own = f"{record.name} ({reason})" if reason else record.missing
     return [earlier if record.gathered and record.plan else "", own]
 
@@ -245,7 +245,8 @@ def _not_counted() -> str:
     """Returns the line on what the summary leaves out, or ""."""
     entries = [one for record in records.every for one in _left_out(record)]
     found = dict.fromkeys(filter(None, entries))
-    return "not counted: " + "; ".join(found) if found else ""
+    words = "not counted: Tersum's byte counts exclude the traffic of "
+    return words + "; ".join(found) if found else ""
 
 
 @functools.cache

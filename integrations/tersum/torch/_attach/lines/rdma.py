@@ -20,7 +20,7 @@ _say_once = functools.cache(_output.write)
 def _remedy(backend: str, port: str) -> str:
     """Returns what to check, by the first cause that this host shows."""
     if backend != "NCCL":
-        return "check whether the job can use NCCL, which takes RDMA"
+        return "check whether the job can use NCCL, which supports RDMA"
     is_efa = _link.driver_of(port) == "efa"  # NCCL_IB_* do not concern AWS's adapter.
     if (setting := policy.setting_against_rdma()) and not (is_efa and "_IB_" in setting):
         return f"check why {setting} is set"

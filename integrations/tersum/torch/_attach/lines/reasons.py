@@ -32,21 +32,36 @@ def _shortage(facts: Facts, spec: str, fixed: Choices) -> tuple[str, str]:
     return memory.shortage(facts, lacking, offers[0]), memory.override(facts, wanted, offers[0])
 
 
+def how_to_force(facts: Facts, spec: str, fixed: Choices, override: str = "") -> str:
+    """Returns how to force the compressor `spec`.
+
+    Returns "" if that would change nothing, if the user has set a compressor, or if the advice
+    `override` already sets one.
+    """
+    is_settled = spec == NONE or fixed.compressor or f"{choices.VARIABLES[0]}=" in override
+    if is_settled or report.why_uncompressed(facts.gradients, spec):
+        return ""
+    return f"add {Choices(spec).as_variables(False)} to compress the gradients anyway"
+
+
 def notes(facts: Facts, chosen: Choices, spec: str, fixed: Choices) -> list[str]:
     """Returns sentences on what has not been chosen, and what it would gain."""
-    found = [*_shortage(facts, spec, fixed), *memory.advice(facts, chosen, fixed)[:1]]
+    shortage, override = _shortage(facts, spec, fixed)
+    found = [shortage, override, *memory.advice(facts, chosen, fixed)[:1]]
     if not (facts.owns_step or fixed.accumulation):
         found.append(choices.advice_on_accumulation(facts, chosen))
     is_dense = chosen.compressor in (NONE, BACKEND)
-    if is_dense and spec != NONE and not (fixed.compressor or found[0]):
-        gain = "less than a fifth of that time"
+    if is_dense and spec != NONE and not (fixed.compressor or shortage):
+        gain = "less than 20 % of the communication time"
         gain = gain if choices.saves_bytes(facts, spec) else "no bytes"
         found.append(f"{spec} is not used: in the trial it saved {gain}")
+    if is_dense:
+        found.append(how_to_force(facts, spec, fixed, override))
     with_delta = chosen._replace(weights=DELTA)
-    is_open = facts.weights is not None and not (fixed.weights or found[0])
+    is_open = facts.weights is not None and not (fixed.weights or shortage)
     if is_open and chosen.weights == NONE and choices.is_tried(facts, with_delta):
         name = memory.assignments(with_delta, chosen)
-        found.append(f"{name} is not used: in the trial it was slower than whole weights")
+        found.append(f"{name} is not used: in the trial it was slower than a full all-gather")
     return [note for note in found if note]
 
 
@@ -60,28 +75,24 @@ def of_refusal(facts: Facts, findings: Findings, spec: str, fixed: Choices) -> s
     """Returns why nothing has been chosen, and how the user can overrule that."""
     shortage, override = _shortage(facts, spec, fixed)
     others = [one for one in memory.fitting(facts, spec, fixed) if one != PLAIN]
-    if shortage and override:
-        return f"{shortage}\n{override}"
+    override = override if shortage else ""
     if shortage:
         reason = shortage
     elif fixed == PLAIN:
-        reason = "its variables say so"
+        reason = "your TERSUM_* variables turn all compression off"
     elif findings.result is not None and not others:
-        return f"{spec} would save no bytes of its gradients"
+        reason = f"{spec} would save no bytes of its gradients"
     elif findings.result is not None:
         fastest = min(others, key=functools.partial(choices.step_seconds, facts))
         placed = memory.with_shares_on_gpu(facts, fastest, fixed)
-        override = memory.assignments(placed, PLAIN)
-        times = report.comparison(findings, fastest)
-        return f"there is no clear gain\n{times}\nadd {override} to take it over all the same"
+        override = f"add {memory.assignments(placed, PLAIN)} to use Tersum anyway"
+        reason = f"there is no clear speedup\n{report.comparison(findings, fastest)}"
     elif facts.hosts == 1:
         reason = "its ranks share one host"
         if not facts.gradients.on_gpus:
-            reason += ", where nothing beats shared memory"
+            reason += ", where compression is no faster than shared memory"
     else:
         reason = "it has no weights sharded across hosts, and only a compressor would save time"
-    if fixed.compressor:
-        return reason
-    if spec == NONE:
-        return f"{reason}\n{AUTO}={NONE} chooses nothing lossy"
-    return f"{reason}\nadd {Choices(spec).as_variables(False)} to compress it all the same"
+    if spec == NONE and not (fixed.compressor or override):
+        return f"{reason}\n{AUTO}={NONE} never chooses lossy compression"
+    return "\n".join(filter(None, [reason, override, how_to_force(facts, spec, fixed, override)]))

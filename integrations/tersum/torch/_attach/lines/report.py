@@ -15,6 +15,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from .... import _output
 from ...._units import amount, bandwidth, duration
 from ... import _weights
+from ..._compressed import COMPRESSIBLE
 from .. import policy
 from ..estimates import choices
 from ..estimates.choices import NONE, Choices
@@ -22,6 +23,7 @@ from ..estimates.plans import Findings, Plan
 from ..kinds import kind_of
 from ..policy import AUTO, Options
 from ..records import Record
+from ..sizes import GradientSizes
 from ..states import State
 
 _TURN_OFF = f"To turn Tersum off, unset {AUTO}."
@@ -66,7 +68,7 @@ def say_of(record: Record, counts: Tallies, text: str) -> bool:
         say(text)
         return True
     if len(earlier) == 1:
-        say(f"does the same for the other blocks {record.name} of this network")
+        say(f"does the same for the other {record.name} blocks of this model")
     return False
 
 
@@ -83,8 +85,23 @@ def comparison(findings: Findings, chosen: Choices) -> str:
     plan, name, facts = Plan(findings, chosen), findings.result.backend, findings.facts
     share = f"Tersum{_link_of(findings)} took {100 * plan.fraction:.0f} % of {name}'s time"
     ours, theirs = choices.step_seconds(facts, chosen), choices.plain_seconds(facts)
-    times = f"{duration(ours)} for a step's exchange, against {duration(theirs)}"
+    times = f"{duration(ours)} of communication per step, versus {duration(theirs)}"
     return f"in the trial, {share}: {times}"
+
+
+def _incompressible(gradients: GradientSizes) -> list[str]:
+    """Returns those dtypes of the gradients that no compressor takes."""
+    return [name for name in gradients.dtypes if getattr(torch, name) not in COMPRESSIBLE]
+
+
+def why_uncompressed(gradients: GradientSizes, spec: str) -> str:
+    """Returns why the compressor `spec` would change none of these gradients, or else ""."""
+    if gradients.small_elements < gradients.elements:
+        return f"they are {spec} already" if [_CASTS.get(spec)] == list(gradients.dtypes) else ""
+    if not (dtypes := _incompressible(gradients)):
+        return "they are too small to compress"
+    reason = f"{' and '.join(dtypes)} cannot be compressed"
+    return reason + ", and the others are too small" * (len(dtypes) < len(gradients.dtypes))
 
 
 def _gradients(options: Options, plan: Plan) -> str:
@@ -92,20 +109,22 @@ def _gradients(options: Options, plan: Plan) -> str:
     result, (spec, _, accumulation) = plan.findings.result, plan.chosen
     gradients = plan.findings.facts.gradients
     words = f"gradients of {gradients.elements:,} parameters: "
+    dtypes = " and ".join(_incompressible(gradients))
+    exception = f" except for {dtypes}" if dtypes else ""
     if options.rules or policy.has_rules():
-        words += "lossy where the compressor or a rule is. The trial ignores the rules"
+        words += "lossy if their compressor or rule is lossy. The trial ignores the rules"
     elif spec == NONE:
         words += "uncompressed, lossless"
-    elif gradients.small_elements == gradients.elements:
-        words += "uncompressed, because all their messages are small"
-    elif _CASTS.get(spec) == gradients.dtype:
-        words += f"uncompressed, because they are {spec} already"
+    elif reason := why_uncompressed(gradients, spec):
+        words += f"uncompressed, because {reason}"
     elif result is None or spec not in result.errors:
-        words += "compressed, lossy"
+        words += f"compressed{exception}, lossy"
     else:
         is_exact = "lossless" in spec and result.errors[spec] <= result.errors[NONE] + _EXACT
-        words += f"{result.bits[spec]:.2g} bits each, {'lossless' if is_exact else 'lossy'}"
-    return words + ("; micro-batches are summed in each host" if accumulation != NONE else "")
+        words += (
+            f"{result.bits[spec]:.2g} bits each{exception}, {'lossless' if is_exact else 'lossy'}"
+        )
+    return words + ("; micro-batches accumulate on each host" if accumulation != NONE else "")
 
 
 def _weights_line(plan: Plan) -> list[str]:
@@ -114,15 +133,14 @@ def _weights_line(plan: Plan) -> list[str]:
     if facts.weights is None:
         return []
     if not _weights.is_delta(spec):
-        return [f"weights: {'uncompressed' if spec == NONE else f'{spec}, lossy'}"]
-    place = "on the GPUs of" if spec == _weights.DELTA_ON_GPU else "pinned on"
+        return [f"weight all-gather: {'uncompressed' if spec == NONE else f'{spec} (lossy)'}"]
+    place = " in GPU memory" if spec == _weights.DELTA_ON_GPU else " in pinned memory"
     copied = choices.copied_fraction(facts, plan.chosen)
     size = amount(copied * facts.on_host(facts.weight_parts))
-    where = f"{place if facts.gradients.on_gpus else 'on'} each host"
+    words = f"delta-encoded (lossless), {size} cache per host{place * facts.gradients.on_gpus}"
     if copied < 1:
-        part = f"only the changes of {min(99, round(100 * copied))} %, lossless"
-        return [f"weights: {part}; their last values take {size} {where}, and no more fit"]
-    return [f"weights: only their changes, lossless; their last values take {size} {where}"]
+        words = f"{min(99, round(100 * copied))} % {words}; a larger cache does not fit"
+    return [f"weight all-gather: {words}"]
 
 
 def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
@@ -131,9 +149,9 @@ def _trial_lines(plan: Plan, is_dense: bool) -> list[str]:
     if result is None:
         is_futile = not (is_dense or plan.findings.facts.can_gain)
         return ["Warning: compression saves no time over shared memory"] if is_futile else []
-    words = f"the trial agreed with {result.backend}, and Tersum took {100 * plan.fraction:.0f} % "
+    share = f"Tersum took {100 * plan.fraction:.0f} % of {result.backend}'s communication time"
     cost = f"measured with {result.sent / 1e6:.2f} MB" if result.sent else "measured before"
-    lines = [f"{words}of its time ({cost})"]
+    lines = [f"startup trial: results verified, and {share} ({cost})"]
     if policy.is_verbose():
         lines.append(comparison(plan.findings, plan.chosen))
     if plan.fraction >= 1 and not is_dense:
@@ -151,7 +169,7 @@ def _announcement_of_weights(name: str, plan: Plan) -> str:
         *_weights_line(plan),
         *_trial_lines(plan, is_dense=True),
         *plan.notes,
-        f"with this alone, the results are bitwise identical to those without {AUTO}. "
+        f"this model's results are bitwise identical to those without {AUTO}. "
         "Unset it to turn Tersum off",
     ]
     return "\n".join(lines)
@@ -184,10 +202,10 @@ def _announcement(record: Record) -> str:
         lines += [*_trial_lines(plan, options.is_dense), *plan.notes]
     variables = plan.variables if plan is not None else ""
     if not variables or "tersum" in record.backends:
-        lines.append(f"all other calls go through {' and '.join(record.backends)}")
+        lines.append(f"all other collectives use {' and '.join(record.backends)}")
     if variables:
         offer = f"Or add these to repeat this run: {_repeating()}"
-        words = offer if _repeating() else f"For this model alone it has chosen {variables}"
+        words = offer if _repeating() else f"Settings chosen for this model only: {variables}"
         lines.append(f"{_TURN_OFF} {words}")
     return "\n".join([first, *lines])
 
@@ -202,7 +220,7 @@ def line_on_state(record: Record) -> str:
     if state in (State.TAKEN, State.ADAPTED, State.OWN):  # An adapter has set the last two up.
         return _announcement(record)
     if state is State.PASSED:
-        return f"lets {name} gather whole weights, because {record.reason}"
+        return f"does not compress the weight all-gathers of {name}, because {record.reason}"
     if state in (State.DECLINED, State.RELEASED):
         return f"leaves {name} alone and uncompressed, because {record.reason}"
     return ""
@@ -217,7 +235,8 @@ def _resumption(record: Record, now: str) -> str:
         words += f"its checkpoint was trained with {record.resumed}: "
     else:
         words += "its checkpoint names no compressor. If it was trained without one, "
-    return f"{words}add {choices.VARIABLES[0]}={shlex.quote(record.resumed or NONE)} to keep that"
+    variable = f"{choices.VARIABLES[0]}={shlex.quote(record.resumed or NONE)}"
+    return f"{words}add {variable} to keep that setting"
 
 
 def announce(record: Record, counts: Tallies) -> bool:
@@ -231,7 +250,7 @@ def announce(record: Record, counts: Tallies) -> bool:
     _chosen.append(plan.variables if plan and is_whole else "")
     text = line_on_state(record)
     if offered and not _repeating():
-        text += "\nthe variables further up no longer repeat this run"
+        text += "\nthe variables printed above no longer repeat this run"
     is_said = say_of(record, counts, text)
     if is_said and (line := _resumption(record, plan.chosen.compressor if plan else NONE)):
         say(line)

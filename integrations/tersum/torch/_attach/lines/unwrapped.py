@@ -57,7 +57,7 @@ def _remedy() -> str:
     """
     callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)}
     if "deepspeed.runtime.engine" in callers:
-        return "Call DeepSpeed's engine for the forward pass, and not the module inside it"
+        return "Call DeepSpeed's engine for the forward pass, not the module that it wraps"
     parameters = (one for its in optimizer_state.living() for one in parameters_of(its))
     if any(hasattr(one, "full_tensor") for one in parameters):
         return "Its parameters are DTensors that fully_shard() does not manage"
@@ -66,7 +66,7 @@ def _remedy() -> str:
     if _count.with_collectives < _DUE - 1:
         return ""
     if any(one.is_replicated for one in records.every):
-        return "Call DistributedDataParallel for the forward pass, and not the module inside it"
+        return "Call DistributedDataParallel for the forward pass, not the module that it wraps"
     if any(name.partition(".")[0] == "megatron" for name in list(sys.modules)):
         return (
             "Megatron's DistributedDataParallel is not PyTorch's, and Tersum does not compress it"
@@ -99,8 +99,8 @@ def note_backward() -> None:
         if store is None or store.check(list(keys)):
             _count.is_running = False
             Log().warning(
-                "tersum: this job is not compressed, in spite of %s: its first steps have "
-                "trained no model through DDP, FSDP or a DeepSpeed engine. %s",
+                "tersum: this job is not compressed, despite %s: its first steps did not "
+                "train a model through DDP, FSDP or a DeepSpeed engine. %s",
                 f"{policy.AUTO}={spec}" if spec else options,
                 remedy,
             )

@@ -48,7 +48,7 @@ def _on_leaf_modules(network: nn.Module) -> list[str]:
     if not classes:
         return []
     setting = f'"leaf_module": {json.dumps({"classes": sorted(classes)})}'
-    line = f'ZeRO 3\'s own hooks slow short steps: add {setting} to "zero_optimization"'
+    line = f'ZeRO 3\'s hooks slow down short steps: add {setting} to "zero_optimization"'
     # The order of the parameters need not be that of the forward pass, so any frozen one counts.
     if all(parameter.requires_grad for parameter in network.parameters()):
         return [line]

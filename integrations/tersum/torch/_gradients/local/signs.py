@@ -89,7 +89,7 @@ def explain(how: str) -> None:
     """Logs that the program accumulates gradients without a sign, and `how` it can give one."""
     Log().warning(
         'tersum: accumulation="%s" saves nothing yet, because the training loop does not say which '
-        "micro-batch is the last of a step. So each one crosses the link. %s",
+        "micro-batch is the last of a step. So gradients are sent after every micro-batch. %s",
         LOCAL,
         how,
     )

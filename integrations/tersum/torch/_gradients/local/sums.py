@@ -169,10 +169,10 @@ class HostSums:
             needed = layout.per_host(layout.bytes_kept(p for one in modules for p in one))
             remedy = f'Use "{LOCAL}", free GPU memory' if place == "device" else "Free host memory"
             log.warning(
-                'tersum: accumulation="%s" needs %s on a host, which has %s for it. So '
-                "%d of %d modules cross the link in every micro-batch. %s, or raise "
-                'TERSUM_DELTA_BYTES: without it, these sums and weights="delta" together take half '
-                "of what is free",
+                'tersum: accumulation="%s" needs %s per host, but only %s is available. So '
+                "%d of %d modules send their gradients after every micro-batch. %s, or raise "
+                'TERSUM_DELTA_BYTES: by default, local accumulation and weights="delta" together '
+                "use at most half of the free memory",
                 *(LOCAL, amount(needed), amount(room)),
                 *(len(modules) - len(fitting), len(modules), remedy),
             )
@@ -185,8 +185,8 @@ class HostSums:
             share = Share(elements, self._device, place)
         except (Error, torch.OutOfMemoryError) as error:
             log.warning(
-                "tersum: this rank gets no memory for the sums of micro-batches, so all gradients "
-                "cross the link in every micro-batch: %s",
+                "tersum: this rank cannot allocate memory for local accumulation, so all gradients "
+                "are sent after every micro-batch: %s",
                 error,
             )
         failures = torch.tensor([int(share is None)], device="cpu")
@@ -220,8 +220,8 @@ class HostSums:
             self._has_warned = True
             log.warning(
                 "tersum: modules whose parameters were unfrozen after compress(), as in '%s', "
-                "cross the link in every micro-batch. To keep their sums, too, close the reducer "
-                "and call compress() again",
+                "send their gradients after every micro-batch. To accumulate them locally, close "
+                "the reducer and call compress() again",
                 name,
             )
 
