@@ -9,7 +9,7 @@ import pytest
 from compatibility_support import BUILD, HERE, SYNC_METHODS, run
 
 RELEASES = sorted(archive.stem for archive in (HERE / "stored").glob("*.zip"))
-WITH_SERVERS = ["0343c3a", "dbb41b2", "2.0.0"]
+WITH_SERVERS = ["0343c3a", "dbb41b2", "2.0.0", "2.2.0"]
 CHECKPOINTS = BUILD / "tests/compatibility/compatibility_checkpoints"
 MODEL_SYNC = BUILD / "tests/compatibility/compatibility_model_sync"
 SERVER = (sys.executable, HERE / "programs/server_state.py")
@@ -116,8 +116,8 @@ def test_a_server_goes_on_from_its_file_and_its_log(stored):
     assert (stored.parent / "server.next").read_bytes() == (stored / "server.next").read_bytes()
 
 
-@pytest.mark.parametrize("release", ["servers/2.1.0"])
-def test_a_server_replays_a_log_with_the_rotated_blocks_of_lean(stored):
+@pytest.mark.parametrize("release", ["servers/2.1.0", "servers/2.2.0"])
+def test_a_server_replays_a_log_with_each_wire_version_of_lean(stored):
     program = HERE / "programs/lean_server_log.py"
     run(sys.executable, program, "resume", stored, cwd=stored.parent, **SECRET)
     values = (stored.parent / "server.values").read_bytes()

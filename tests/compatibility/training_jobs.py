@@ -101,15 +101,24 @@ JOBS = {
     "in_folders": Job("in_folders", since="2.1.0"),
     "horovod": Job("in_optimizers", ("horovod_rank_0_saves",), since="2.1.0"),
     "after_a_doubt": Job("after_a_doubt", since="2.1.0"),
+    "trainers_with_sync": Job(
+        "frameworks",
+        ("trainer_diloco", "lightning_trainer_diloco"),
+        hosts="aa",
+        needs=FRAMEWORKS,
+        since="2.2.0",
+    ),
+    "main_job": _in_frameworks(("zero3", "trainer"), auto=LEAN, is_exact=False, since="2.2.0"),
 }
-# The archives have the noise of an earlier codec of lean. This file has the weights that the
-# programs with lean reach from the same stored state with today's codec.
+# The archives before 2.2.0 have the noise of an earlier codec of lean. This file has the weights
+# that their programs with lean reach from the same stored state with today's codec.
 WEIGHTS_WITH_LEAN = HERE / "stored/trainings/lean_weights.pt"
 
 
-def uses_lean(name, program):
+def uses_old_lean(name, program):
     job = JOBS[name]
-    return "lean" in program or (job.auto == LEAN and len(set(job.hosts)) > 1)
+    has_lean = "lean" in program or (job.auto == LEAN and len(set(job.hosts)) > 1)
+    return has_lean and job.since != "2.2.0"
 
 
 def cases(with_frameworks):
@@ -192,7 +201,7 @@ def check(commit, name, program, is_left_alone=False):
     errors = [result for result in results[program] if isinstance(result, str)]
     assert not errors, "\n".join(errors)
     expected = recorded[program]
-    if uses_lean(name, program):
+    if uses_old_lean(name, program):
         for ours, theirs in zip(results[program], expected):
             assert (ours - theirs).norm() < 0.2 * theirs.norm()
         expected = torch.load(WEIGHTS_WITH_LEAN)[name, program]  # A lost step number shows here.
@@ -225,7 +234,7 @@ def _record(job, folder):
 def _record_lean():
     weights = {}
     for name, program in cases(with_frameworks=False) + cases(with_frameworks=True):
-        if uses_lean(name, program):
+        if uses_old_lean(name, program):
             weights[name, program] = _resumed(JOBS[name].since, name, False)[0][program]
             assert not isinstance(weights[name, program][0], str), weights[name, program][0]
     torch.save(weights, WEIGHTS_WITH_LEAN)
