@@ -439,7 +439,7 @@ REWRITES = [
 
 # The step meter uses the first, BACKWARD, AFTER_BACKWARD and BEFORE_STEP.
 UPDATED = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _after_update)
-PROFILER_STOP = Patch("torch.autograd.profiler", "profile.__exit__", _before)
+PROFILER_STOP = Patch("torch.autograd.profiler", "_disable_profiler", _before)
 
 # compress() uses these with DeepSpeed.
 ZERO_WEIGHTS = Patch("deepspeed.runtime.utils", "all_gather_dp_groups", _around, "deepspeed.")

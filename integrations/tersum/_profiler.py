@@ -20,11 +20,10 @@ _keys = itertools.count(1)
 
 
 def is_running() -> bool:
-    """Returns whether torch.profiler records this thread."""
-    profiler = sys.modules.get("torch.autograd.profiler")
-    return bool(getattr(profiler, "_is_profiler_enabled", False)) and bool(
-        sys.modules["torch"].autograd._profiler_enabled()
-    )
+    """Returns whether torch.profiler records this thread. NVTX ranges could not change threads."""
+    if not getattr(sys.modules.get("torch.autograd.profiler"), "_is_profiler_enabled", False):
+        return False
+    return bool(sys.modules["torch"]._C._autograd._profiler_type().name == "KINETO")
 
 
 def span(name: str) -> contextlib.AbstractContextManager[Any]:

@@ -212,7 +212,7 @@ class Reducer:
 
     def _measured_step(self, step: Step) -> list[Gradient]:
         """Calls _step(), and tells the step meter. The update itself runs in the framework."""
-        if self._setup is None:
+        if self._setup is None and summary.is_measured():
             self._setup = setup = summary.describe(self.options, on_gpus=None)
             reference = weakref.ref(self)
 

@@ -8,7 +8,7 @@ from tersum import _settings, _summary
 from tersum._exchange.sizes import host_id
 from tersum._steps import Job, Summary
 
-from .. import _basics, _job
+from .. import _basics, _elastic, _job
 from .options import Options
 
 _VARIABLE = "TERSUM_COMPRESSOR"
@@ -35,6 +35,11 @@ class _Printer:
 
 
 _printer = _Printer()
+
+
+def is_measured() -> bool:
+    """Returns False in an elastic job, whose members would count their steps differently."""
+    return not _elastic.is_elastic()
 
 
 def describe(options: Options, on_gpus: bool | None, gradient_bits: float = 32) -> _summary.Setup:

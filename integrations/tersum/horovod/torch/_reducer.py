@@ -89,7 +89,7 @@ class Reducer(reducer.Reducer):
         self.adopt(take_over=True)
         self.take_loaded()
         largest = max(self._all(), key=torch.numel, default=None)
-        if self._is_needed and largest is not None:
+        if self._is_needed and largest is not None and summary.is_measured():
             bits = 16 if chosen.compression is FP16Compressor else 8 * largest.element_size()
             self._setup = summary.describe(chosen, not largest.is_cpu, bits)
             _torch_steps.follow(self, Reducer._counts, self._setup.job, _job.rank(), largest.device)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from ..._exchange.noise import noise_by_parameter
 from ..._output import Log
-from ..._steps import Summary, meter
+from ..._steps import meter
 from .. import _weights
 from .._gradients import local
 from .._weights.untrained import Gatherer
@@ -75,7 +75,8 @@ def _noise() -> dict[str, float]:
 
 def _times(steps: int) -> dict[str, float]:
     """Returns the parts of the step time, as means over the last `steps` measured steps."""
-    summary = meter.summary(max(1, steps)) or Summary()
+    if (summary := meter.summary(max(1, steps))) is None:
+        return {}
     return {
         "waited_seconds": summary.waited_seconds,
         "compute_seconds": summary.compute_seconds,
