@@ -71,7 +71,7 @@ std::string description_of(const RecordedJob& job) {
   if (all > 1 && !settings.is_sync())
     text += fmt::format(", and sends the gradients of {} {} micro-batches",
                         sent >= all ? "all" : fmt::format("{} of", sent), all);
-  text += ".";
+  text += '.';
   if (traffic.sent_bytes <= 0) return text;
   text += fmt::format(" Each {} sends {} per step", job.is_by_host() ? "host" : "rank",
                       amount(job.ranks_per_link() * traffic.sent_bytes));
