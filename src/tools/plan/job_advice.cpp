@@ -31,8 +31,12 @@ LosslessChanges lossless_changes(const JobModel& model, bool is_on_recorded_netw
   if (is_on_recorded_network && settings.hosts == 1 && shards_span_hosts(job)) return {};
 
   const StepPrediction now = model.predict();
+  // Busy hosts wait longer than the model predicts. So a recorded verdict of network-bound stands
+  // unless the planned network makes the communication negligible.
   const bool is_network_bound =
-      predicted_bottleneck(now, slowest_rank_of(model)) == Bottleneck::Network;
+      predicted_bottleneck(now, slowest_rank_of(model)) == Bottleneck::Network ||
+      (bottleneck_of(job.breakdown) == Bottleneck::Network &&
+       now.compute_ms < kWorthIt * now.step_ms);
   const auto pays = [&](LosslessChanges changes) {
     const StepPrediction then = model.predict(changes);
     return then.step_ms < kWorthIt * now.step_ms ||
