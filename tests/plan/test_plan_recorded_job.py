@@ -188,7 +188,8 @@ def test_replicas_send_once_without_a_variable(plan, job, remedy):
 @pytest.mark.parametrize(("gbit", "count"), [(40, 1), (400, 0)])
 def test_a_network_bound_job_sends_once_unless_the_network_is_far_faster(plan, gbit, count):
     events = sharded(compute=1000, batches=(3, 3), gradients=500, gathers=(300, 6000))
-    assert len(plan(events, "--gbit", gbit, "--gpu")["advice"]["settings"]) == count
+    advice = plan(events, "--gbit", gbit, "--gpu", "--start-up-us", 0)["advice"]
+    assert len(advice["settings"]) == count
 
 
 def test_local_accumulation_is_not_advised_twice(plan):
