@@ -98,6 +98,8 @@ class Job:
     compressor: str
     weights: str = "none"
     accumulation: str = "none"
+    hosts: int = 0  # 0 if unknown
+    gradient_bits: float = 0  # of an uncompressed element, or 0 if unknown
 
 
 class Clock:
@@ -162,7 +164,7 @@ class Meter:
         """Adds a model's traffic to the steps, until the returned function is called.
 
         read: Returns the model's totals as counts_of() does, without waiting, or None if the model
-            is gone.
+            is gone. They may include the job's `gradient_bits`, once these are known.
         clock: The clock of the model's GPU, if it has one.
         """
         is_first, self._rank = not self._models, rank
@@ -268,7 +270,8 @@ class Meter:
             for name in _BYTES:
                 setattr(traffic, name, getattr(traffic, name) + new.get(name, 0))
             if (size := new.get("dense_bytes", 0) - new.get("dense_weight_bytes", 0)) > most:
-                job, most = model.job, size
+                bits = model.counts.get("gradient_bits", model.job.gradient_bits)
+                job, most = dataclasses.replace(model.job, gradient_bits=bits), size
         return traffic, job
 
     # ---- the handlers of events ----

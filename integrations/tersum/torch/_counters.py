@@ -28,6 +28,8 @@ NAMES = (
     "overdrawn_slices",
 )
 
+known_hosts: set[str] = set()  # the hosts of all groups in which this rank has set up a model
+
 
 class _Exchange(Protocol):
     """The interface of an object that reduces gradients across ranks and counts what it sends."""
@@ -93,6 +95,7 @@ class Hosts:
         """
         if group.group_name not in self._spreads:
             hosts = _groups.all_gather_json(_groups.backend_of(group), _own_host())
+            known_hosts.update(hosts)
             self._of_rank.update(zip(dist.get_process_group_ranks(group), hosts))
             self._arrangements[group.group_name] = [hosts.index(one) for one in hosts]
             # This uses the gathered hosts: after reconfigure(), PyTorch may list the old ranks.
@@ -126,6 +129,7 @@ class Counters:
         self.link_weight_bytes = 0.0  # the part of link_sent_bytes that was uncompressed weights
         self.link_coded_weight_bytes = 0.0  # the part that was changes, or quantised weights
         self.link_dense_weight_bytes = 0.0  # the part of link_dense_bytes that stands for weights
+        self._weight_bytes = self._dense_weight_bytes = 0.0  # also those within a host
         self._copied, self._to_copy = 0, 0
 
     def count_copy(self, kept: int, planned: int) -> None:
@@ -154,12 +158,15 @@ class Counters:
         It calls count_dense(), and adds the part that goes to other hosts to `link_weight_bytes`.
         """
         self.count_dense(spread, size)
+        self._weight_bytes += size
+        self._dense_weight_bytes += size
         self.link_weight_bytes += size * spread.of_group
         self.link_dense_weight_bytes += size * spread.ring
 
     def count_replaced_weights(self, spread: Spread, size: float) -> None:
         """Does what count_replaced() does, for the bytes of an all-gather of weights."""
         self.count_replaced(spread, size)
+        self._dense_weight_bytes += size
         self.link_dense_weight_bytes += size * spread.ring
 
     def count_replaced(self, spread: Spread, size: float) -> None:
@@ -176,6 +183,7 @@ class Counters:
         The fraction `spread.once`, which goes to other hosts, is added to link_sent_bytes. Do not
         call it for the bytes of a gradient exchange, which read() and count_ended() add.
         """
+        self._weight_bytes += size
         self.count_measured(size, size * spread.once)
 
     def count_measured(self, size: float, on_link: float) -> None:
@@ -205,6 +213,8 @@ class Counters:
     def for_meter(self, steps: int, live: Iterable[_Exchange]) -> dict[str, float]:
         """Returns the totals that the step meter needs. The arguments are those of read()."""
         weights = {
+            "weight_bytes": self._weight_bytes,
+            "dense_weight_bytes": self._dense_weight_bytes,
             "link_weight_bytes": self.link_weight_bytes + self.link_coded_weight_bytes,
             "link_dense_weight_bytes": self.link_dense_weight_bytes,
         }

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from .. import _devices, _settings, _torch_steps
 from .._steps import Job, counts_of
 from . import _agreement, _weights
+from ._counters import known_hosts
 from ._frameworks import all_parameters, framework_of
 from ._gradients import local
 from ._gradients.source import Request, Source
@@ -32,15 +33,21 @@ def _job(model: Any, compressor: str, weights: str, accumulation: str) -> Job:
     if _agreement.is_called_by_launcher():
         entry = "auto" if _settings.variable("TERSUM_AUTO") else "launcher"
     if framework.is_replicated:
-        return Job(entry, framework.label(), compressor)
+        return Job(entry, framework.label(), compressor, hosts=len(known_hosts))
     settings = _weights.spec_of(weights) or _NONE, local.spec_of(accumulation) or _NONE
-    return Job(entry, framework.label(), compressor, *settings)
+    return Job(entry, framework.label(), compressor, *settings, hosts=len(known_hosts))
+
+
+def _counts_of(source: Source) -> dict[str, float]:
+    exchanges = source.exchanges()
+    bits = max((exchange.element_bits for exchange in exchanges), default=0)
+    return {**source.counters.for_meter(source.steps, exchanges), "gradient_bits": bits}
 
 
 def follow_source(model: Any, source: Source, request: Request) -> Stop:
     """Follows a model whose gradients go through this Source."""
     job = _job(model, request.choice.spec or _NONE, request.weights, request.accumulation)
-    return _follow(model, source, lambda it: it.counters.for_meter(it.steps, it.exchanges()), job)
+    return _follow(model, source, _counts_of, job)
 
 
 def follow_gathers(model: Any, source: Any, weights: str) -> Stop:

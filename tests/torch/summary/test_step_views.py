@@ -54,6 +54,7 @@ def test_the_timeline_has_steps_and_their_phases(folder):
     assert (names["backward"], names["optimizer"]) == (8, 4) and names["forward"] >= 7
     *_, last = (event["args"] for event in own if event["name"] == "step")
     assert (last["step"], last["micro_batches"], last["job"]["framework"]) == (4, 2, "FSDP2")
+    assert (last["job"]["hosts"], last["job"]["gradient_bits"]) == (2, 32)
     assert 0 < last["weight_bytes"] < last["sent_bytes"] < last["dense_bytes"]
 
 

@@ -46,9 +46,11 @@ def describe(options: Options, on_gpus: bool | None, gradient_bits: float = 32) 
     """Returns the setup of a job with these options. Rank 0 prints its summary from now on."""
     job, spec = _job.job(), options.spec
     emulated = {host_id(rank) for rank in range(job.size)}
+    hosts = max(len(set(job.hosts)), len(emulated))
+    compressor = spec or (spec == "" and _settings.variable(_VARIABLE)) or "none"
     setup = _summary.Setup(
-        Job("horovod", "Horovod", spec or (spec == "" and _settings.variable(_VARIABLE)) or "none"),
-        hosts=max(len(set(job.hosts)), len(emulated)),
+        Job("horovod", "Horovod", compressor, hosts=hosts, gradient_bits=gradient_bits),
+        hosts=hosts,
         ranks=job.size,
         on_gpus=on_gpus,
         gradient_bits=gradient_bits,

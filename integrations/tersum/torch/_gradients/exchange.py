@@ -169,6 +169,11 @@ class Exchange:
         return self._plan[1]
 
     @property
+    def element_bits(self) -> int:
+        """The size of an uncompressed element of the plan's first gradient, or 0 without a plan."""
+        return 8 * self._plan[0][0].dtype.itemsize if self._plan[0] else 0
+
+    @property
     def has_state(self) -> bool:
         """Whether a step, a load or a rescaling has left state that the next plan() takes over.
 

@@ -68,7 +68,7 @@ def _setup(record: Record, summary: Summary) -> _summary.Setup:
     link, rates = "", None
     if result is not None:
         ring = result.ring_seconds
-        rates = gradients.hook_factor * ring.get(REDUCE, 0), ring.get(GATHER, 0)
+        rates = gradients.hook_factor * ring.get(REDUCE, 0), ring.get(GATHER, ring.get(REDUCE, 0))
         if math.isfinite(findings.link_rate):
             link = f"{next(iter(result.interfaces), 'link')} at {bandwidth(findings.link_rate)}"
     follows_variables = record.state not in (State.ADAPTED, State.OWN)
@@ -84,7 +84,7 @@ def _setup(record: Record, summary: Summary) -> _summary.Setup:
         gradient_bits=8 * gradients.size / max(1, gradients.elements) or 32,
         send_once=_send_once(record, plan),
         compressor_variable=VARIABLES[0] if follows_variables and not policy.has_rules() else "",
-        weights_tip=delta if lacks_delta else "",
+        weights_tip=delta if lacks_delta and record.hosts > 1 else "",
         turn_off=f"unset {policy.AUTO}" if launched.chooses else "run without Tersum",
     )
 
@@ -95,6 +95,6 @@ def print_summary(summary: Summary) -> None:
     setup = _setup(record, summary)
     lines = _summary.lines(setup, summary, link_use.notes(setup.senders * traffic.sent_bytes))
     is_futile = LEAST_GAIN * traffic.weight_bytes > traffic.dense_weight_bytes > 0
-    if is_futile and is_delta(setup.job.weights):
+    if is_futile and record.hosts > 1 and is_delta(setup.job.weights):
         lines.append(f"delta saves nothing in these steps: {VARIABLE}={NONE} frees its memory")
     _summary.write(lines)
