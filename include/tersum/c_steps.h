@@ -11,7 +11,7 @@ extern "C" {
 
 /** What the compute stream does during a span. Values never change. */
 enum {
-  TERSUM_PHASE_INPUT = 0,   /**< the time before a forward pass, such as data loading */
+  TERSUM_PHASE_INPUT = 0, /**< the time before a forward pass, such as data loading */
   TERSUM_PHASE_FORWARD = 1,
   TERSUM_PHASE_BACKWARD = 2,
   TERSUM_PHASE_OPTIMIZER = 3,

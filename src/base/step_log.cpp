@@ -14,7 +14,7 @@ constexpr double kMainCauseShare = 0.7;
 constexpr std::size_t kMinStepsToOmitOne = 4;
 
 struct Spread {
-  int rank;        ///< the rank with the maximum
+  int rank;  ///< the rank with the maximum
   double maximum;
   double typical;  ///< the mean of all other ranks
 };
@@ -47,8 +47,8 @@ std::string_view to_string(Bottleneck bottleneck) noexcept {
 
 StepBreakdown breakdown_of(std::span<const StepTimes> ranks) {
   if (ranks.empty()) return {};
-  const Spread busy = spread_of(
-      ranks, [](const StepTimes& times) { return times.seconds - times.waited_seconds; });
+  const Spread busy =
+      spread_of(ranks, [](const StepTimes& times) { return times.seconds - times.waited_seconds; });
   const Spread input = spread_of(ranks, &StepTimes::input_seconds);
   const double exposed =
       std::ranges::min(ranks | std::views::transform(&StepTimes::waited_seconds));
