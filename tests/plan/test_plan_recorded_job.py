@@ -84,7 +84,6 @@ def near(value):
     return pytest.approx(value, rel=0.01)
 
 
-@pytest.mark.everyday
 def test_a_step_has_all_micro_batches_and_the_weights(plan):
     found = plan(sharded(batches=(3, 3)), *NETWORK)
     job, advice = found["job"], found["advice"]
