@@ -6,6 +6,13 @@ file(GLOB kernels ${CMAKE_CURRENT_SOURCE_DIR}/kernels/*.cpp)
 set_source_files_properties(${kernels} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # Processors without SSE4 take the plain loops. Races do not depend on the width of vectors.
 set(unused HWY_SSSE3)
+if(TERSUM_QUICK AND EXISTS /proc/cpuinfo)  # Developers' builds also omit SSE4, and AVX-512 if it cannot run here.
+  file(STRINGS /proc/cpuinfo has_avx512 REGEX " avx512bw" LIMIT_COUNT 1)
+  string(APPEND unused "|HWY_SSE4")
+  if(NOT has_avx512)
+    string(APPEND unused "|HWY_AVX3")
+  endif()
+endif()
 if(TERSUM_SANITIZE MATCHES thread)
   set(unused "HWY_SSSE3|HWY_SSE4|HWY_AVX3")
 endif()

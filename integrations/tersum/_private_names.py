@@ -37,7 +37,7 @@ NAMES = {
     # Tensors and autograd
     "torch": "_disable_dynamo",
     "torch._C": """
-        DisableTorchFunctionSubclass _DisableFuncTorch _current_autograd_node
+        DisableTorchFunctionSubclass _DisableFuncTorch _autograd _current_autograd_node
         _current_graph_task_id _storage_Use_Count""",
     "torch._C:_ImperativeEngine": "queue_callback",
     "torch._tensor:Tensor": "_base _post_accumulate_grad_hooks _typed_storage _version",
@@ -49,6 +49,9 @@ NAMES = {
     "torch.storage:TypedStorage": "_untyped_storage",
     "torch.storage:UntypedStorage": "_cdata",
     "torch.autograd": "_engine_run_backward",
+    "torch._C._autograd": "_profiler_type",
+    "torch.autograd.profiler": "_disable_profiler _is_profiler_enabled",
+    "torch.autograd.profiler:record_function": "_call_end_callbacks_on_future",
     "torch._C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
     "torch.cuda.graphs:CUDAGraph": "capture_begin capture_end",
     "torch.accelerator.graphs:Graph": "capture_begin capture_end",

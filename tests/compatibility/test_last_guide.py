@@ -28,7 +28,7 @@ PRINTED = {
     "troubleshooting.md": ("Presets of compressors", 1),
     "will-it-pay.md": ("TERSUM_COMPRESSOR=preset:lean", 1),
 }
-SLOW = "failures.md", "fsdp.md"
+SLOW = "benchmarks.md", "failures.md", "fsdp.md", "linking.md"
 # The programs in trainings/ use the adapters and DeepSpeed as these sections do.
 NEED_FRAMEWORKS = "frameworks.md", "fsdp.md: Your own loop with DeepSpeed"
 

@@ -14,6 +14,7 @@ if(TERSUM_SANITIZE MATCHES fuzzer)  # see scripts/fuzz.py
 else()
   tersum_test(compressors_fuzz_test SOURCES compressors_payload_test.cpp compressors_text_test.cpp corpus_test.cpp
     limits_test.cpp
-    LIBS tersum_decoders MANY)
+    LIBS tersum_decoders MANY LABELS cpu long)
+  only_for_long_tier(tersum_decoders)
   target_compile_definitions(compressors_fuzz_test PRIVATE TERSUM_CORPUS="${CMAKE_CURRENT_SOURCE_DIR}/corpus.txt")
 endif()

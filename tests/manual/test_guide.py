@@ -80,9 +80,14 @@ CHECKS = {
 }
 
 
+WITH_COMMANDS = CHECKS.keys() | {n for n in PAGES if blocks(PAGES[n], "sh") and n not in ELSEWHERE}
+# In CI, the last release's guide runs the programs of most other pages.
+QUICK = "first-job.md", "linking.md", "troubleshooting.md", "will-it-pay.md"
+
+
 @pytest.mark.parametrize(
     "page",
-    sorted(CHECKS.keys() | {n for n in PAGES if blocks(PAGES[n], "sh") and n not in ELSEWHERE}),
+    [pytest.param(n, marks=[pytest.mark.long] * (n not in QUICK)) for n in sorted(WITH_COMMANDS)],
 )
 def test_the_commands_run(tmp_path, page):
     for block in blocks(PAGES[page], "python"):

@@ -74,7 +74,7 @@ def test_tersum_auto_uses_it(tmp_path, kind):
 def test_tools_know_it_before_they_read_their_arguments(tmp_path):
     step = tmp_path / "step.csv"
     step.write_text("name,numel,gap_us\nw,100000,1000\n")
-    plan = TOOLS / "tersum-plan", step, "--ranks", 2, "--gbit", 1, "-c", ABOVE
+    plan = TOOLS / "tersum-plan", step, "--ranks", 2, "--gbit", 1, "-c", ABOVE, "--schedules"
     assert ABOVE in run(*plan, TERSUM_PLUGINS=PLUGIN).stdout
     done = run(*plan, check=False, TERSUM_PLUGINS="/nowhere.so")
     assert done.returncode and "TERSUM_PLUGINS: cannot load /nowhere.so" in done.stdout

@@ -10,7 +10,7 @@ from .program import ENTRIES, Program, compose
 
 pytestmark = pytest.mark.long(on="gpus")
 
-SEEDS_IN_CI, FURTHER_SEEDS = 33, 165
+SEEDS_IN_CI, FURTHER_SEEDS = 8, 190
 AUTO_PROGRAMS = 17
 CALLED_ENTRIES = [entry for entry in ENTRIES if entry != "auto"]
 # Rare combinations: a static graph with two dtypes; an empty gradient in one of Horovod's groups;
@@ -70,7 +70,12 @@ def _run(programs, device):
 
 
 def test_generated_programs_give_what_pytorch_gives(device):
-    programs = runner.choose(SEEDS_IN_CI, 0, CALLED_ENTRIES, rotate=True, device=device)
+    _run(runner.choose(SEEDS_IN_CI, 0, CALLED_ENTRIES, rotate=True, device=device), device)
+
+
+@pytest.mark.long
+def test_programs_that_once_failed_give_what_pytorch_gives(device):
+    programs = []
     for seed, entry in UNDER_THE_LAUNCHER:
         programs += runner.choose(1, seed, [entry], device=device, without=NEWEST_HABITS)
     # close() under join()
@@ -92,6 +97,7 @@ def test_further_programs_give_what_pytorch_gives(device):
     _run(programs, device)
 
 
+@pytest.mark.long
 def test_the_variable_alone_breaks_no_generated_program(device):
     programs = runner.choose(AUTO_PROGRAMS, 0, ["auto"], device=device, without=SLOW_HABITS)
     chosen = [compose(0, "auto", device, _NAMES, {"hosts": "abab", **one}) for one in UNDER_AUTO]
