@@ -1,4 +1,4 @@
-"""Shows Tersum's collectives and waits in torch.profiler. It never imports PyTorch itself."""
+"""Shows Tersum's collectives and waits in torch.profiler. It loads no PyTorch by itself."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def span(name: str) -> contextlib.AbstractContextManager[Any]:
     """Returns a context that appears under this name, if the profiler is running."""
     if not is_running():
         return contextlib.nullcontext()
-    context: contextlib.AbstractContextManager[Any]
-    context = sys.modules["torch"].autograd.profiler.record_function(name)
-    return context
+    import torch  # The program has imported it.
+
+    return torch.profiler.record_function(name)
 
 
 def _end(key: int) -> None:

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from ctypes import POINTER, c_char_p, c_double, c_int, c_size_t
+from itertools import starmap
 from typing import Any
 
 from . import _profiler
@@ -302,7 +303,7 @@ class Meter:
         self._change_phase(now, Phase.OTHER)
         (traffic, job), count = sent, len(self._spans)
         settings = json.dumps(vars(job)).encode() if job else None
-        spans, size = (_Span * count)(*self._spans), ctypes.sizeof(_Record)
+        spans, size = (_Span * count)(*starmap(_Span, self._spans)), ctypes.sizeof(_Record)
         record = _Record(size, self._rank, self._begin, now, spans, count, traffic, settings)
         self._restart(now, None)
         call("step_report", ctypes.byref(record))

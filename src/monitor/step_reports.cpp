@@ -57,7 +57,8 @@ class StepReports final : public runtime::Group {
       RankStep step;
       step.times.rank = static_cast<int>(letter.number());
       for_each_figure(step, [&](double& value) {
-        if (!std::isfinite(value = letter.real())) LetterReader::refuse();
+        value = letter.real();
+        if (!std::isfinite(value)) LetterReader::refuse();
       });
       StepLog::of_process().add_peer(number, step);
     }

@@ -27,6 +27,7 @@ def plant(root, name, code):
     return [text for _, _, text in python_layers.check(root)]
 
 
+@pytest.mark.long
 def test_an_import_of_a_lower_layer_is_allowed(copy):
     assert plant(copy, "torch/_sync/part.py", "from .._weights import delta") == []
 
@@ -61,6 +62,7 @@ def test_the_gradient_code_of_a_framework_may_not_import_error_feedback(copy):
     assert "ddp.average must not import tersum.torch._feedback.scales" in text
 
 
+@pytest.mark.long
 def test_a_new_module_needs_a_layer(copy):
     (text,) = plant(copy, "torch/_new.py", "")
     assert "is not in the table of layers" in text

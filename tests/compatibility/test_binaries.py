@@ -106,6 +106,7 @@ def test_an_inline_plugin_of_this_release_loads_even_if_it_hides_its_symbols(tmp
     assert "mine" in [method["name"] for method in info["compressors"]]
 
 
+@pytest.mark.long
 def test_a_trainer_links_by_the_prefix_that_tersum_info_prints(tmp_path):
     prefix = run(INFO, "--prefix", TERSUM_COMPRESSOR="it does not matter").stdout.rstrip("\n")
     run("cmake", "-S", ROOT / "examples/linking", "-B", tmp_path, f"-DCMAKE_PREFIX_PATH={prefix}")

@@ -1,7 +1,7 @@
 # The GPU room. Without a GPU every test skips and says so.
 find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter)
 add_test(NAME cuda.spills COMMAND ${Python3_EXECUTABLE} -B ${CMAKE_CURRENT_SOURCE_DIR}/check_spills.py ${PROJECT_SOURCE_DIR})
-set_tests_properties(cuda.spills PROPERTIES LABELS cpu SKIP_RETURN_CODE 77 TIMEOUT 300)
+set_tests_properties(cuda.spills PROPERTIES LABELS "cpu;long" SKIP_RETURN_CODE 77 TIMEOUT 300)
 if(NOT TARGET tersum_cuda)
   return()
 endif()

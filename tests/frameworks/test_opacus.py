@@ -59,6 +59,7 @@ def private_training(rank, mode, warms_up):
     return train(*made_private(model, mode))
 
 
+@pytest.mark.long(variants=True)
 @pytest.mark.parametrize(
     ("mode", "warms_up", "is_skipped"),
     [("ghost_fsdp", False, True), ("ghost_fsdp", True, True), ("hooks", False, False)],

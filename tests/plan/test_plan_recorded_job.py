@@ -5,6 +5,8 @@ import json
 import pytest
 from compatibility.compatibility_support import BUILD, run
 
+pytestmark = pytest.mark.long(variants=True)
+
 MB = 1_000_000
 LEAN = 4.25 / 32
 NOTHING = "There is nothing to change."

@@ -39,6 +39,7 @@ def test_so_is_one_in_python_and_the_advice_works():
     assert "TERSUM_AUTO" not in output and output.count("compressed 3.0") == 2
 
 
+@pytest.mark.long
 def test_so_is_a_script_for_horovod():
     output = horovod(AUTO=LEAN)
     assert output.count(ADVICE + LEAN) == 1 and len(re.findall("dense$", output, re.M)) == 2

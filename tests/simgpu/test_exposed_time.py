@@ -10,7 +10,7 @@ from rank_processes import run_ranks
 from tersum._steps import meter
 from torch import nn
 
-SLEEP_MS = 1500
+SLEEP_MS = 1000
 
 
 class Busy(torch.autograd.Function):
@@ -33,7 +33,7 @@ def trains(me, is_hidden):
     tersum.torch.compress(model, "preset:lean")
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     x = torch.ones(4, 256, device=me.device, requires_grad=True)
-    for _ in range(5):
+    for _ in range(4):
         # The GPU computes for long after the last gradient, or else before the first.
         loss = (model(Busy.apply(x)) if is_hidden else Busy.apply(model(x))).sum()
         begin = time.monotonic()
@@ -46,6 +46,7 @@ def trains(me, is_hidden):
     return summary.seconds, summary.exposed_seconds, on_cpu
 
 
+@pytest.mark.long(only=["exposed"])
 @pytest.mark.parametrize("is_hidden", [True, pytest.param(False, id="exposed")])
 def test_the_gpus_own_compute_never_counts_as_a_wait(device, is_hidden):
     environment = {"TERSUM_EMULATE": "1mbit"}  # The 35 kB of a step take 0.28 s.

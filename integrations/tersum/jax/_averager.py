@@ -165,7 +165,7 @@ class Averager:
 
         def counts() -> dict[str, float] | None:
             own = reference()
-            return own and counts_of(own.statistics())
+            return None if own is None else counts_of(own.statistics())
 
         compressor = self.choice.compressor or variable("TERSUM_COMPRESSOR") or "none"
         weakref.finalize(self, meter.follow(counts, Job("jax", "JAX", compressor), rank))

@@ -22,8 +22,7 @@ Stop = Callable[[], object]
 
 def _follow(model: Any, owner: Any, read: Callable[[Any], Any], job: Job) -> Stop:
     """Follows a model on the device on which it computes, which offloading may hide."""
-    devices = [param.device for param in all_parameters(model)]
-    devices += [getattr(model, "device", None)]
+    devices = [*(param.device for param in all_parameters(model)), getattr(model, "device", None)]
     gpus = (one for one in devices if isinstance(one, torch.device) and _devices.is_gpu(one))
     return _torch_steps.follow(owner, read, job, dist.get_rank(), next(gpus, torch.device("cpu")))
 

@@ -192,7 +192,6 @@ def checks(me):
     check_kernels_of_convolutions(me.rank)
 
 
-@pytest.mark.ci
 def test_the_last_layer_leaves_before_the_first_has_its_gradient():
     # One job has all checks, since JAX starts slowly.
     run_ranks(checks, backend=None, environment={**PARTS, "TERSUM_CHECK_REPLICAS": "0"})

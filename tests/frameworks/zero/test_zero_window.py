@@ -210,6 +210,7 @@ BUDGETS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("hosts", "count"), [("abc", 3), ("aabb", 5)])
 def test_a_small_budget_changes_no_bit(device, hosts, count):
     cases = dict(list(BUDGETS.items())[:count])
@@ -372,7 +373,6 @@ def slow_failures(device):
 
 
 @pytest.mark.long
-@pytest.mark.ci(on="gpus", only=["bf16", "overlapped", "offloaded"])
 @pytest.mark.parametrize("name", WAITING)
 def test_waiting_payloads_on_two_ranks(slow_failures, name):
     assert name not in slow_failures, slow_failures[name]

@@ -20,7 +20,7 @@ namespace {
 using Values = std::vector<float>;
 using ::testing::HasSubstr;
 
-CallOptions with_compressor(const std::string& spec) {
+CallOptions call_with_compressor(const std::string& spec) {
   return {.compressor = spec};
 }
 
@@ -60,7 +60,7 @@ std::vector<Values> gathered_by(World& world, const std::string& spec,
   std::vector<Work> works(world.size());
   for (std::size_t r = 0; r < world.size(); ++r)
     works[r] = world[r].all_gather(inputs[r].data(), outputs[r].data(), inputs[r].size(),
-                                   DType::Float32, with_compressor(spec));
+                                   DType::Float32, call_with_compressor(spec));
   for (const Work& work : works) EXPECT_TRUE(succeeds(work)) << spec;
   return outputs;
 }
@@ -68,7 +68,7 @@ std::vector<Values> gathered_by(World& world, const std::string& spec,
 /// What rank 1 gets of rank 0.
 Values passed_by(World& world, const std::string& spec, const Values& input) {
   Values output(input.size());
-  const CallOptions options = with_compressor(spec);
+  const CallOptions options = call_with_compressor(spec);
   const Work sent = world[0].send(input.data(), input.size(), DType::Float32, 1, options);
   EXPECT_TRUE(succeeds(world[1].receive(output.data(), output.size(), DType::Float32, 0, options)))
       << spec;
@@ -122,7 +122,7 @@ TEST(CompressedMessage, ArrivesAsTheCompressorMakesItInTheAnnouncedBytes) {
 
 TEST(CompressedMessage, MeetsAReceiveFromAnyRankAndABatch) {
   World world = make_world(2);
-  const CallOptions options = with_compressor("mxfp4+hadamard");
+  const CallOptions options = call_with_compressor("mxfp4+hadamard");
   Values input = noise(5000, 1), first(input.size()), second(input.size());
   const std::vector<Message> both(2, {input.data(), input.size(), DType::Float32, 1, true});
   const Work any = world[1].receive(first.data(), first.size(), DType::Float32, kAnyRank, options);
@@ -185,7 +185,7 @@ TEST(CompressedCalls, RanksWithDifferentCompressorsGetMismatchAndKeepTheirOutput
   for (const std::string other : {"qint:bits=8,block=64", "fp8", "qint:bits=8+lossless", ""}) {
     each_rank(2, [&](int rank) {
       Communicator& own = world[static_cast<std::size_t>(rank)];
-      const CallOptions options = with_compressor(rank == 0 ? "qint:bits=8" : other);
+      const CallOptions options = call_with_compressor(rank == 0 ? "qint:bits=8" : other);
       Values output(2 * input.size(), 7.0F);
       const Status gathering = outcome(
           own.all_gather(input.data(), output.data(), input.size(), DType::Float32, options));
@@ -202,9 +202,9 @@ TEST(CompressedCalls, RanksWithDifferentCompressorsGetMismatchAndKeepTheirOutput
   }
   Values output(input.size());  // two spellings of one compressor agree
   const Work sent = world[0].send(input.data(), input.size(), DType::Float32, 1,
-                                  with_compressor("qint:block=512,bits=4"));
-  EXPECT_TRUE(succeeds(
-      world[1].receive(output.data(), output.size(), DType::Float32, 0, with_compressor("qint"))));
+                                  call_with_compressor("qint:block=512,bits=4"));
+  EXPECT_TRUE(succeeds(world[1].receive(output.data(), output.size(), DType::Float32, 0,
+                                        call_with_compressor("qint"))));
   EXPECT_TRUE(succeeds(sent));
 }
 
@@ -212,8 +212,9 @@ TEST(CompressedCalls, RefuseWhatTheyCannotDo) {
   World world = make_world(1);
   std::vector<double> data(8);
   const auto refusal = [&](const std::string& spec, DType dtype = DType::Float32) {
-    const Status status = thrown_by(
-        [&] { world[0].all_gather(data.data(), data.data(), 8, dtype, with_compressor(spec)); });
+    const Status status = thrown_by([&] {
+      world[0].all_gather(data.data(), data.data(), 8, dtype, call_with_compressor(spec));
+    });
     EXPECT_EQ(status.code(), Code::InvalidArgument) << spec;
     return status.message();
   };
@@ -225,7 +226,7 @@ TEST(CompressedCalls, RefuseWhatTheyCannotDo) {
   EXPECT_THAT(refusal("qint", DType::Float64), HasSubstr("takes fp32, bf16 and fp16"));
   const Status sum = thrown_by([&] {
     world[0].reduce(data.data(), data.data(), 8, DType::Float32, ReduceOp::Sum, 0,
-                    with_compressor("qint"));
+                    call_with_compressor("qint"));
   });
   EXPECT_THAT(sum.message(), HasSubstr("all_gather() and messages take a compressor"));
 }

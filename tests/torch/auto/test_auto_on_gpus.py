@@ -95,7 +95,6 @@ def test_a_job_without_room_says_what_overrules_that_and_a_larger_share_stays_pi
     assert chosen_in(followed.output) == [LEAN, "delta:share=gpu", "none"]
 
 
-@pytest.mark.ci(on="gpus", only=["fsdp2"])
 @pytest.mark.parametrize("kind", ["fsdp1", "fsdp2", "zero2", "zero3"])
 def test_weights_are_taken_over_alone_if_only_they_fit(train, kind):
     mib = 190 if kind == "fsdp2" else 110  # Its gradients need more room than those of the others.

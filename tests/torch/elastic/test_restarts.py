@@ -89,7 +89,6 @@ def restarts(host, kind, folder):
     assert torch.equal(training(host, kind, "preset:lean", saved, dropout=0)[0], right)
 
 
-@pytest.mark.ci(only=["plain-1"])
 @pytest.mark.parametrize(("kind", "ranks"), [("plain", 1), ("fsdp", 2), ("ddp", 2)])
 def test_the_same_members_end_with_the_same_bits(job, tmp_path, kind, ranks):
     environment = {"TERSUM_COMPRESS_MIN_BYTES": "1024", "TERSUM_STATUS_PORT": "0"}

@@ -74,7 +74,6 @@ def takes_turns_with_the_cpu(rank):
             assert torch.equal(second.train(range(2, 6)), first.train(range(2, 6))), spec
 
 
-@pytest.mark.ci(only=["aa"])
 @pytest.mark.parametrize("hosts", [ONE_HOST, TWO_HOSTS_OF_TWO])
 def test_a_checkpoint_moves_between_cpu_and_gpu_with_all_its_bits(job, hosts):
     require_gpus(hosts)

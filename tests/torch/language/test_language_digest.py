@@ -40,6 +40,7 @@ def test_one_changed_number_changes_the_digest(tmp_path, monkeypatch):
     assert first == again and len({first, *changed}) == 1 + len(PARTS)
 
 
+@pytest.mark.long
 def test_results_belong_to_the_data_that_the_file_loads(tmp_path):
     def settings(changed):
         model = write_task(tmp_path, changed)

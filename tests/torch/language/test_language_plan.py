@@ -152,6 +152,7 @@ def test_the_evidence_has_the_dense_loss_of_the_same_optimizer():
     assert {len(row) for row in rows} == {11}
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not _charts.can_draw(), reason="needs matplotlib")
 def test_the_plot_shows_both_baselines():
     page = _page.page([Report(RUNS, SETTINGS, NAMES, [1])])

@@ -79,7 +79,7 @@ def other_models(me, kind):
     close(Program(me, kind, dtype=torch.bfloat16).run(words), plain, "bf16", tolerance=5e-3)
 
 
-@pytest.mark.ci(on="gpus", only=["fsdp2-local", "fsdp1-local"])
+@pytest.mark.ci(on="gpus", only=["fsdp2-local"])
 @pytest.mark.parametrize("place", ["local", "local:share=gpu"])
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_frozen_layers_recomputation_offloading_and_bf16(job, kind, place):

@@ -94,6 +94,7 @@ def resume(rank, shape, habits, saved):
         torch.testing.assert_close(add_up(model, ZEROS), owed, rtol=0, atol=limit, msg=habit)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "old_hosts", "new", "new_hosts"),
     [

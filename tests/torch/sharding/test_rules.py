@@ -146,6 +146,7 @@ def other_cuts(rank, kind):
     assert_delivers(model, kind, weights)
 
 
+@pytest.mark.long(but=["fsdp-aabb"])
 @pytest.mark.parametrize(
     ("kind", "hosts"), [("fsdp", "aabb"), ("hsdp", "abcd"), ("tensor parallel", "aabb")]
 )

@@ -103,9 +103,10 @@ def sharded_job(folder, device, fault):
     )
 
 
+@pytest.mark.long(on="gpus", only=["weight", "error"])
+@pytest.mark.ci(on="gpus", only=["sum"])
 @pytest.mark.everyday(only=["scale"])
 @pytest.mark.long(but=["scale"])
-@pytest.mark.ci(on="gpus", only=["sum", "weight", "error"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, device, fault):
     if device == "cuda":
@@ -116,7 +117,7 @@ def test_a_fault_leaves_the_job_alone_with_the_plain_bits(tmp_path_factory, devi
     assert result.hashes == job(None).hashes
 
 
-@pytest.mark.ci(on="gpus")
+@pytest.mark.long(on="gpus")
 def test_a_fault_that_leaves_a_gpu_stuck_is_an_error_and_no_hang(tmp_path, device):
     if device != "simgpu":
         pytest.skip("it needs the simulated GPU")
@@ -146,8 +147,9 @@ def borrowed(rank, shape):
     return after.device_peak - before.device, after.device - before.device
 
 
+@pytest.mark.long(on="gpus")
+@pytest.mark.ci(on="gpus", only=["ab-shape1"])
 @pytest.mark.long(but=["ab-shape1"])
-@pytest.mark.ci(on="gpus")
 @pytest.mark.parametrize(
     ("hosts", "shape"),
     [

@@ -217,8 +217,9 @@ class Reducer:
             reference = weakref.ref(self)
 
             def counts() -> dict[str, float] | None:
-                own = reference()
-                return own and summary.counts_of(setup, own.plan.counters(), own.statistics())
+                if (own := reference()) is None:
+                    return None
+                return summary.counts_of(setup, own.plan.counters(), own.statistics())
 
             weakref.finalize(self, meter.follow(counts, setup.job, _job.rank()))
         with meter.waiting():
