@@ -2,6 +2,7 @@
 
 import argparse
 
+import pytest
 import torch
 from tersum.compare.language._command import _settings
 from tersum.compare.language._digest import digest_of
