@@ -56,13 +56,13 @@ def _callback() -> Any:
     return kind(lambda key, *_: _end(key))
 
 
-def show(work: Any, name: str, size: Callable[[], int]) -> None:
-    """Shows a Work from now until its completion, if the profiler is running.
+def begin(name: str, size: Callable[[], int]) -> int:
+    """Begins a span and returns its key, or returns 0 if the profiler does not record this thread.
 
     size: Returns the uncompressed bytes of the call, which become part of the span's name.
     """
     if not is_running():
-        return
+        return 0
     from . import _patches  # It imports PyTorch.
 
     if not _patches.PROFILER_STOP.is_active:
@@ -71,4 +71,17 @@ def show(work: Any, name: str, size: Callable[[], int]) -> None:
     with _lock, span(f"tersum:{name} ({size()} bytes)") as record:
         _open[key] = torch.futures.Future()
         record._call_end_callbacks_on_future(_open[key])
-    call("work_then", work._handle, _callback(), key)
+    return key
+
+
+def end(key: int, work: Any = None) -> None:
+    """Ends a span when a Work completes, or at once without one. Any thread may call it."""
+    if key and work is not None:
+        call("work_then", work._handle, _callback(), key)
+    elif key:
+        _end(key)
+
+
+def show(work: Any, name: str, size: Callable[[], int]) -> None:
+    """Shows a Work from now until its completion, if the profiler is running."""
+    end(begin(name, size), work)

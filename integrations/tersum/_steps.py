@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from ctypes import POINTER, c_char_p, c_double, c_int, c_size_t
-from itertools import starmap
+from itertools import pairwise, starmap
 from typing import Any
 
 from . import _profiler
@@ -144,6 +144,7 @@ class Meter:
         self._pending: collections.deque[tuple[Clock, Any, Any, Any]] = collections.deque()
         self._reading = threading.Lock()
         self._waits = self._passes = 0
+        self._applied = [0]  # the values of _passes at the other optimizers' updates in this step
         self._leader = self._rival = 0  # the ids of optimizers
         # These describe the oldest step that the library does not have yet.
         self._spans: list[tuple[Phase, float, float]] = []
@@ -173,7 +174,7 @@ class Meter:
             self._clock = clock or Clock()
         self._models.append(model := _Model(read, job, read() or {}))
         if is_first:
-            self._passes = self._leader = self._rival = 0
+            self._passes, self._applied, self._leader, self._rival = 0, [0], 0, 0
             self._post(Phase.OTHER, self._restart, None)
 
         def stop() -> None:
@@ -220,10 +221,12 @@ class Meter:
             return
         if not self._passes or (self._leader and optimizer not in (self._leader, self._rival)):
             self._rival = self._rival or optimizer * bool(self._passes)
+            if self._passes > self._applied[-1]:
+                self._applied.append(self._passes)
             self.enter(Phase.OTHER)
             return
         self._leader, self._rival = optimizer, 0
-        traffic, self._passes = self._take_traffic(), 0
+        traffic, self._passes, self._applied = self._take_traffic(), 0, [0]
         self.count, self.job = self.count + 1, traffic[1]
         call("step_count")
         self._post(Phase.OTHER, self._end_step, traffic)
@@ -262,11 +265,14 @@ class Meter:
 
     def _take_traffic(self) -> tuple[Traffic, Job | None]:
         """Returns what the models have sent since the last call, and the main one's settings."""
-        traffic, job, most = Traffic(micro_batches=self._passes), None, -1.0
+        # The passes for different optimizers, as in a GAN, are not micro-batches of one update.
+        updates = pairwise([*self._applied, self._passes])
+        batches = max(later - earlier for earlier, later in updates)
+        traffic, job, most = Traffic(micro_batches=batches), None, -1.0
         for model in list(self._models):
             before, model.counts = model.counts, model.read() or model.counts
             new = {name: max(0, now - before.get(name, 0)) for name, now in model.counts.items()}
-            passes = min(self._passes, new.get("passes", 0))
+            passes = min(batches, new.get("passes", 0))
             traffic.sent_micro_batches = max(traffic.sent_micro_batches, passes)
             for name in _BYTES:
                 setattr(traffic, name, getattr(traffic, name) + new.get(name, 0))

@@ -132,7 +132,8 @@ def _network_tips(setup: Setup, summary: Summary) -> list[str]:
 def _straggler_tip(summary: Summary) -> str:
     delay = duration(summary.straggler_seconds)
     if summary.slowest_rank < 0:
-        return f"The slowest rank varies, and adds {delay} per step; balance the ranks' batches"
+        text = f"The slowest rank varies, and adds {delay} per step. "
+        return text + "Check for uneven batches or overloaded hosts"
     text = f"Rank {summary.slowest_rank} takes {delay} longer per step. "
     return text + "Check its data loader, and watch the ranks with tersum-status"
 

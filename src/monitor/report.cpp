@@ -83,13 +83,25 @@ Json step_time() {
   const std::optional<StepSummary> recent = StepLog::of_process().summary(kRecentSteps);
   if (!recent) return {};
   const StepBreakdown& parts = recent->breakdown;
-  return {{"bottleneck", to_string(bottleneck_of(parts))},
+  return {{"steps", recent->steps},
+          {"bottleneck", to_string(bottleneck_of(parts))},
           {"seconds", parts.seconds()},
           {"compute_seconds", parts.compute_seconds},
           {"exposed_communication_seconds", parts.exposed_seconds},
           {"straggler_seconds", parts.straggler_seconds},
+          {"slowest_rank", parts.slowest_rank < 0 ? Json() : Json(parts.slowest_rank)},
           {"micro_batches", recent->traffic.micro_batches},
           {"sent_micro_batches", recent->traffic.sent_micro_batches}};
+}
+
+/// Returns the rank that a result of step_time() names as the bottleneck, if there is one.
+std::optional<LateRank> straggler_in(const Json& step) {
+  if (step.is_null() || step.at("slowest_rank").is_null() ||
+      step.at("bottleneck").get<std::string>() != to_string(Bottleneck::Straggler))
+    return std::nullopt;
+  const double steps = step.at("steps");
+  return LateRank{step.at("slowest_rank"), steps * step.at("straggler_seconds").get<double>(),
+                  steps * step.at("seconds").get<double>()};
 }
 
 /// What the reports of all ranks say together.
@@ -109,7 +121,10 @@ class Summary {
     }
     recent_.waits[rank] = report.at("recent_waits").get<std::vector<double>>();
     usual_links_.push_back(speed_in(report.at("usual_link")));
-    if (rank == 0) step_time_ = report.value("step_time", Json());
+    if (rank == 0) {
+      step_time_ = report.value("step_time", Json());
+      straggler_ = straggler_in(step_time_);
+    }
     for (const char* name : {"late", "heard", "recent_waits", "usual_link", "step_time"})
       report.erase(name);
     if (const Json& call = report.at("call"); !call.is_null())
@@ -165,6 +180,11 @@ class Summary {
       if (has_slow_link && found->least_wait_seconds > late_share * found->seconds)
         slow_now = "link";
     }
+    // The ranks may wait for a straggler in a collective of their framework, and not in Tersum.
+    if (rank.is_null() && straggler_) {
+      slow_now = "rank";
+      rank = json_of(*straggler_);
+    }
     // No step ends while calls wait in vain, so the last steps do not show that rank.
     if (!late_.empty() && (rank.is_null() || !late_.contains(rank.at("rank").get<int>()))) {
       slow_now = "rank";
@@ -183,6 +203,7 @@ class Summary {
   std::map<int, std::map<double, std::string>> heard_;  // calls, by their age
   RecentWaits recent_;
   Json step_time_;
+  std::optional<LateRank> straggler_;
   double longest_call_ = 0;
   std::vector<transport::LinkSpeed> usual_links_;
   std::multimap<std::pair<double, double>, Json> links_;

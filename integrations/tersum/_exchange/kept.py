@@ -9,7 +9,7 @@ import ctypes
 import math
 import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from .. import _profiler
@@ -35,7 +35,13 @@ from .marks import MarkedExchange
 from .plan import Options, Planned, described, read_velocities, write_velocities
 from .sizes import Slices, slices_of
 
-__all__ = ["KeptExchange", "Options", "Planned"]
+__all__ = ["KeptExchange", "Options", "Planned", "begin_span"]
+
+
+def begin_span(gradients: Iterable[Array]) -> int:
+    """Begins the profiler's span for an exchange of these gradients, and returns its key."""
+    sizes = (data.count * _ELEMENT_BYTES[data.dtype] for data in gradients)
+    return _profiler.begin("gradient_exchange", lambda: sum(sizes))
 
 
 class KeptExchange(MarkedExchange):
@@ -202,8 +208,7 @@ class KeptExchange(MarkedExchange):
         call("exchange_submit_bucket", self._handle, *arguments)
         work = Work(handle, None, list(bucket.values()))
         self._submitting = None
-        sizes = (data.count * _ELEMENT_BYTES[data.dtype] for data in bucket.values())
-        _profiler.show(work, "gradient_exchange", lambda: sum(sizes))
+        _profiler.end(begin_span(bucket.values()), work)
         return work
 
     def skip_rest(self) -> None:

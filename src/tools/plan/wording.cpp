@@ -69,8 +69,8 @@ std::string description_of(const RecordedJob& job) {
   const auto all = std::llround(traffic.micro_batches);
   const auto sent = std::llround(traffic.sent_micro_batches);
   if (all > 1 && !settings.is_sync())
-    text += fmt::format(", and sends the gradients of {} {} micro-batches",
-                        sent >= all ? "all" : fmt::format("{} of", sent), all);
+    text += fmt::format(", and exchanges gradients after {} of {} micro-batches",
+                        sent >= all ? "each" : std::to_string(sent), all);
   text += '.';
   if (traffic.sent_bytes <= 0) return text;
   text += fmt::format(" Each {} sends {} per step", job.is_by_host() ? "host" : "rank",
@@ -242,7 +242,7 @@ std::string select_compressor(const std::string& spec, const std::string& entry,
 }
 
 std::string straggler_action(int rank) {
-  if (rank < 0) return "Balance the ranks' batches, and then record the job again.";
+  if (rank < 0) return "Check for uneven batches or overloaded hosts, and record the job again.";
   return fmt::format(
       "Check the data loader and the host of rank {} with tersum-status, and then record the job "
       "again.",

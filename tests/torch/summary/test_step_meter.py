@@ -66,20 +66,21 @@ def test_a_step_has_its_phases_waits_and_bytes_once_the_stream_has_passed_it(job
 
 
 @pytest.mark.parametrize(
-    ("loop", "steps"),
+    ("loop", "steps", "micro_batches"),
     [
-        ("bbb1" * 4, 4),
-        ("b12" * 4, 4),  # Muon beside AdamW
-        ("bb1b2" * 4, 4),  # a GAN
-        ("1" + "b111" * 4, 4),  # an update that only creates state, and ZeRO's subgroups
-        ("b1" * 2 + "b2" * 4, 5),  # a second stage with a new optimizer
+        ("bbb1" * 4, 4, 3),
+        ("b12" * 4, 4, 1),  # Muon beside AdamW
+        ("b1b2" * 4, 4, 1),  # a GAN
+        ("bb1b2" * 4, 4, 2),
+        ("1" + "b111" * 4, 4, 1),  # an update that only creates state, and ZeRO's subgroups
+        ("b1" * 2 + "b2" * 4, 5, 1),  # a second stage with a new optimizer
     ],
 )
-def test_steps_are_counted_once_whatever_the_optimizers(job, loop, steps):
+def test_steps_are_counted_once_whatever_the_optimizers(job, loop, steps, micro_batches):
     meter = job[0]
     for letter in loop:
         meter.enter(Phase.BACKWARD) if letter == "b" else meter.note_update(int(letter))
-    assert meter.count == steps
+    assert meter.count == steps and job[3][-1][3].micro_batches == micro_batches
 
 
 def test_a_program_without_optimizer_steps_takes_bounded_memory(job, monkeypatch):

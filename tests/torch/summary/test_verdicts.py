@@ -2,14 +2,18 @@
 
 import contextlib
 import importlib
+import json
 import multiprocessing.util
 import os
 import re
+import subprocess
 import time
+from pathlib import Path
 
 import pytest
 import torch
 from launching import step_bytes
+from ports import free_port
 from unchanged import LEAN, Net, batch, run, wrapped
 
 pytestmark = pytest.mark.long
@@ -99,6 +103,45 @@ def test_following_the_advice_on_micro_batches_gives_the_announced_bytes(kind):
     followed = job(kind, "", 3, True, torch_accumulation="local")
     assert step_bytes(followed)[0] == pytest.approx(announced, rel=0.1)
     assert "steps of 3 micro-batches" in followed and "are sent" not in followed
+
+
+def profiles_horovod(rank):
+    model, optimizer = set_up("horovod", 1, False)
+    spans = []
+    for step, late_rank in enumerate((0, 1, 0)):
+        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+            time.sleep(0.5 * (rank == late_rank))
+            model(batch(step)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        names = (event.name for event in profile.events())
+        spans.append(sorted(name for name in names if "gradient_exchange" in name))
+    assert spans[0] and spans[0] == spans[1] == spans[2], spans
+    importlib.import_module("horovod.torch").shutdown()
+
+
+def test_the_profiler_has_horovods_exchanges_whichever_rank_is_late():
+    run(profiles_horovod, auto=None, environment={"TERSUM_COMPRESSOR": LEAN})
+
+
+def asks_for_the_status(rank):
+    model, optimizer = set_up("ddp", 1, False)
+    for step in range(STEPS + 1):
+        time.sleep(PAUSE * rank)
+        loss = model(batch(step))
+        torch.distributed.all_reduce(loss.detach().clone())  # Rank 0 waits here, not in Tersum.
+        loss.backward()
+        optimizer.step()
+    if rank == 0:
+        tool = Path(os.environ["BUILD_UNDER_TEST"], "src/tools/tersum-status")
+        (status,) = json.loads(subprocess.check_output([tool, "--json"]))["jobs"]
+        assert (status["slow_now"], status["slowest_rank"]["rank"]) == ("rank", 1), status
+    torch.distributed.barrier()
+
+
+def test_the_status_names_a_straggler_that_delays_the_frameworks_own_collective():
+    variables = {"TERSUM_COMPRESSOR": LEAN, "TERSUM_STATUS_PORT": str(free_port())}
+    run(asks_for_the_status, auto=LEAN, environment=variables)
 
 
 def compiles_its_optimizer(_):

@@ -17,10 +17,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from tersum import _profiler
+from tersum._exchange.kept import begin_span
+
 from .._basics import Sum
 from . import calls
 from .calls import Array
-from .sources import Dense, Gradient, Source
+from .sources import Dense, Gradient, Source, memory_of
 from .vote import Early, Vote, digest
 
 _MOST_MISSES = 3  # in a row. A site then stops guessing, since each miss sends gradients twice.
@@ -69,6 +72,8 @@ class _Attempt:
         self.failure: Exception | None = None
         self._plan, self.lock = plan, threading.RLock()  # A signal handler may save.
         self._queued: dict[Source, Dense] = {}
+        # torch.profiler does not record the opening's thread, so add() begins the spans for it.
+        self._spans: dict[Source, int] = {}
         proposal = 1 + digest(plan.signature(backward.site.sources))
         self.thread = threading.Thread(
             target=self._open, args=(proposal, process_set), name="tersum-opening", daemon=True
@@ -84,11 +89,15 @@ class _Attempt:
                 self.is_agreed = is_wanted and self._plan.begin_early(flags)
             except Exception as error:
                 self.is_agreed, self.failure = False, error
-        self._flush()
+            self._flush()
+            for key in self._spans.values():
+                _profiler.end(key)
 
     def add(self, source: Source, total: Gradient, staged: Dense) -> None:
         with self.lock:
             self.totals[source], self._queued[source] = total, staged
+            if self.is_agreed is None and _profiler.is_running():
+                self._spans[source] = begin_span([memory_of(staged)[0]])
         self._flush()
 
     def cancel(self) -> None:
@@ -105,7 +114,8 @@ class _Attempt:
                 if not (self.is_certain or self.sent):  # Other ranks may have guessed otherwise.
                     self._plan.hold_deadlines(True)
                 for source, staged in queued.items():
-                    self._plan.submit(source, staged, self.backward.scale)
+                    work = self._plan.submit(source, staged, self.backward.scale)
+                    _profiler.end(self._spans.pop(source, 0), work)
                     self.sent[source] = staged
                 if queued and self.is_certain and len(self.sent) == len(self.backward.site.sources):
                     self._plan.skip_rest()

@@ -347,7 +347,7 @@ class Plan:
 
     # ---- a step ----
 
-    def submit(self, source: Source, gradient: Dense, scale: float) -> None:
+    def submit(self, source: Source, gradient: Dense, scale: float) -> Work:
         """Starts to reduce the gradient of a variable that the plan holds, in place.
 
         scale: the factor by which the loss was multiplied.
@@ -358,6 +358,7 @@ class Plan:
         name, (memory, stream) = part.names[source], memory_of(gradient)
         part.works.append(part.exchange.submit({part.places[name]: memory}, stream))
         _timeline.record(f"allreduce.{name}", "allreduce", part.works[-1])
+        return part.works[-1]
 
     def hold_deadlines(self, is_held: bool) -> None:
         """Stops the exchanges' deadlines, or lets them begin."""
