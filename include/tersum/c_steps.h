@@ -16,7 +16,8 @@ enum {
   TERSUM_PHASE_BACKWARD = 2,
   TERSUM_PHASE_OPTIMIZER = 3,
   TERSUM_PHASE_INPUT_AND_FORWARD = 4, /**< for a front end that cannot tell these two apart */
-  TERSUM_PHASE_WAIT = 5 /**< it is idle until a collective ends; other phases may contain this */
+  TERSUM_PHASE_WAIT = 5,  /**< it is idle until a collective ends; other phases may contain this */
+  TERSUM_PHASE_LOADER = 6 /**< a data loader fetches a batch; other phases may contain this */
 };
 
 /** Times are seconds of CLOCK_MONOTONIC. */

@@ -437,8 +437,9 @@ REWRITES = [
     Patch(f"{_FSDP}.sharded_grad_scaler", "ShardedGradScaler.unscale_", _enclosing),
 ]
 
-# The step meter uses the first, BACKWARD, AFTER_BACKWARD and BEFORE_STEP.
+# The step meter uses these, BACKWARD, AFTER_BACKWARD and BEFORE_STEP.
 UPDATED = _Hook(_OPTIMIZER, "register_optimizer_step_post_hook", _after_update)
+NEXT_BATCH = Patch("torch.utils.data.dataloader", "_BaseDataLoaderIter.__next__", _around)
 PROFILER_STOP = Patch("torch.autograd.profiler", "_disable_profiler", _before)
 
 # compress() uses these with DeepSpeed.

@@ -56,6 +56,7 @@ NAMES = {
     "torch.cuda.graphs:CUDAGraph": "capture_begin capture_end",
     "torch.accelerator.graphs:Graph": "capture_begin capture_end",
     "torch.autograd.variable:Variable": "_execution_engine",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter": "__next__",
     "torch.utils._python_dispatch": "_disable_current_modes",
     "torch.utils._pytree": "tree_leaves tree_map",
     "torch.nn.modules.module:Module": "_parameters",

@@ -13,6 +13,7 @@ import ctypes
 import dataclasses
 import enum
 import json
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -40,6 +41,7 @@ class Phase(enum.IntEnum):
     OPTIMIZER = 3
     INPUT_AND_FORWARD = 4
     WAIT = 5
+    LOADER = 6
 
 
 class _Span(ctypes.Structure):
@@ -109,7 +111,7 @@ class Clock:
     def stamp(self, phase: Phase | None) -> Any:
         """Returns a token for the present point, or None if it cannot be timed.
 
-        phase: The phase that begins here, or None at either end of a wait.
+        phase: The phase that begins here, or None at either end of a wait or a data loader's call.
         """
         return time.monotonic()
 
@@ -146,6 +148,7 @@ class Meter:
         self._waits = self._passes = 0
         self._applied = [0]  # the values of _passes at the other optimizers' updates in this step
         self._leader = self._rival = 0  # the ids of optimizers
+        self._pid, self._is_loading, self._load_begin = 0, False, 0.0
         # These describe the oldest step that the library does not have yet.
         self._spans: list[tuple[Phase, float, float]] = []
         self._phase, self._begin, self._phase_begin, self._wait_begin = Phase.OTHER, 0.0, 0.0, 0.0
@@ -169,7 +172,7 @@ class Meter:
             is gone. They may include the job's `gradient_bits`, once these are known.
         clock: The clock of the model's GPU, if it has one.
         """
-        is_first, self._rank = not self._models, rank
+        is_first, self._rank, self._pid = not self._models, rank, os.getpid()
         if clock is not None or is_first:
             self._clock = clock or Clock()
         self._models.append(model := _Model(read, job, read() or {}))
@@ -210,6 +213,22 @@ class Meter:
             self._waits -= 1
             if is_outermost and self._models:
                 self._post(None, self._end_wait, None)
+
+    def load(self, fetch: Callable[..., Any], *arguments: Any) -> Any:
+        """Returns fetch(*arguments), which is a data loader's next batch, and times that call.
+
+        A loader inside another one, in a worker process or on a prefetching thread is not timed.
+        """
+        is_main = os.getpid() == self._pid and threading.current_thread() is threading.main_thread()
+        if self._is_loading or not (is_main and self._models):
+            return fetch(*arguments)
+        try:
+            self._is_loading = True
+            self._post(None, self._begin_load, None)
+            return fetch(*arguments)
+        finally:
+            self._is_loading = False
+            self._post(None, self._end_load, None)
 
     def note_update(self, optimizer: int) -> None:
         """Notes that the optimizer with this id has updated its parameters, which may end a step.
@@ -304,6 +323,12 @@ class Meter:
     def _end_wait(self, now: float, _: None) -> None:
         self._spans.append((Phase.WAIT, max(self._wait_begin, self._begin), now))
         self._wait_begin = now
+
+    def _begin_load(self, now: float, _: None) -> None:
+        self._load_begin = now
+
+    def _end_load(self, now: float, _: None) -> None:
+        self._spans.append((Phase.LOADER, min(now, max(self._load_begin, self._begin)), now))
 
     def _end_step(self, now: float, sent: tuple[Traffic, Job | None]) -> None:
         self._change_phase(now, Phase.OTHER)

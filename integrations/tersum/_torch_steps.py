@@ -107,6 +107,8 @@ def follow(
         for patch, listener in listeners.items():
             if patch.exists:
                 _patched.callback(patch.add(_patches.uncompiled(listener), only_looks=True))
+        if _patches.NEXT_BATCH.exists:  # uncompiled() would also cover the program's dataset.
+            _patched.callback(_patches.NEXT_BATCH.add(meter.load, only_looks=True))
     _users.append(token)
 
     def stop() -> None:

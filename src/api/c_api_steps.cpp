@@ -12,8 +12,8 @@
 namespace tersum::c_api {
 namespace {
 
-constexpr std::array kPhaseNames = {"input",     "forward",           "backward",
-                                    "optimizer", "input and forward", "wait"};
+constexpr std::array kPhaseNames = {
+    "input", "forward", "backward", "optimizer", "input and forward", "wait", "data loader"};
 
 void require_interval(double begin, double end) {
   constexpr double kMaxSeconds = 1e9;
@@ -25,6 +25,7 @@ StepTimes times_of(const tersum_step_record_t& step, std::span<const tersum_span
   StepTimes times{step.rank, step.end - step.begin};
   for (const tersum_span_t& span : spans) {
     if (span.phase == TERSUM_PHASE_WAIT) times.waited_seconds += span.end - span.begin;
+    if (span.phase == TERSUM_PHASE_LOADER) times.loader_seconds += span.end - span.begin;
     if (span.phase != TERSUM_PHASE_INPUT) continue;
     times.input_seconds += span.end - span.begin;
     for (const tersum_span_t& wait : spans) {
@@ -45,7 +46,8 @@ void trace_step(Trace& trace, std::uint64_t number, const tersum_step_record_t& 
                 std::span<const tersum_span_t> spans, const RankStep& figures) {
   nlohmann::json details = {{"step", number},
                             {"waited_ms", 1e3 * figures.times.waited_seconds},
-                            {"input_ms", 1e3 * figures.times.input_seconds}};
+                            {"input_ms", 1e3 * figures.times.input_seconds},
+                            {"loader_ms", 1e3 * figures.times.loader_seconds}};
   for_each_field(figures.traffic,
                  [&](const char* name, double value) { details[name] = std::llround(value); });
   if (step.job != nullptr)

@@ -17,6 +17,8 @@ struct Spread {
   int rank;  ///< the rank with the maximum
   double maximum;
   double typical;  ///< the mean of all other ranks
+
+  double excess() const noexcept { return maximum - typical; }
 };
 
 template <class Value>
@@ -49,13 +51,16 @@ StepBreakdown breakdown_of(std::span<const StepTimes> ranks) {
   if (ranks.empty()) return {};
   const Spread busy =
       spread_of(ranks, [](const StepTimes& times) { return times.seconds - times.waited_seconds; });
-  const Spread input = spread_of(ranks, &StepTimes::input_seconds);
   const double exposed =
       std::ranges::min(ranks | std::views::transform(&StepTimes::waited_seconds));
   // Ranks may wait for a slow data loader in a collective that Tersum does not see, such as DDP's
-  // broadcast of buffers. All then seem equally busy, but their input times still differ.
-  const Spread& cause = input.maximum - input.typical > busy.maximum - busy.typical ? input : busy;
-  const double stragglers = std::min(cause.maximum - cause.typical, busy.maximum);
+  // broadcast of buffers. All then seem equally busy, but their input times still differ. If that
+  // collective precedes the forward pass, as the Trainer's count of tokens does, only the times
+  // inside the data loader differ.
+  const Spread cause = std::ranges::max({busy, spread_of(ranks, &StepTimes::input_seconds),
+                                         spread_of(ranks, &StepTimes::loader_seconds)},
+                                        {}, &Spread::excess);
+  const double stragglers = std::min(cause.excess(), busy.maximum);
   return {busy.maximum - stragglers, exposed, stragglers, stragglers > 0 ? cause.rank : -1};
 }
 

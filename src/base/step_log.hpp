@@ -20,6 +20,7 @@ struct StepTimes {
   double seconds = 0;
   double waited_seconds = 0;  ///< for communication or for slower ranks
   double input_seconds = 0;   ///< before its forward passes, without waits
+  double loader_seconds = 0;  ///< inside a data loader, if the front end sees one
 };
 
 /// One rank's communication in one optimizer step.

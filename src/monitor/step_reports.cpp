@@ -21,6 +21,7 @@ void for_each_figure(Step& step, Visit visit) {
   visit(step.times.seconds);
   visit(step.times.waited_seconds);
   visit(step.times.input_seconds);
+  visit(step.times.loader_seconds);
   for_each_field(step.traffic, [&](const char*, auto& value) { visit(value); });
 }
 

@@ -8,4 +8,5 @@ def added_patches():
     usual = [_patches.LOAD_PLAN]
     if _patches.UPDATED.is_active:
         usual += _patches.UPDATED, _patches.BACKWARD, _patches.AFTER_BACKWARD, _patches.BEFORE_STEP
+        usual.append(_patches.NEXT_BATCH)
     return [patch.name for patch in _patches.ALL if patch.listener_count > (patch in usual)]

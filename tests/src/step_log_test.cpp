@@ -29,6 +29,9 @@ TEST(StepBreakdown, ASlowLoaderIsFoundIfTheOthersWaitOutsideOfTersum) {
   EXPECT_DOUBLE_EQ(step.compute_seconds, 3);
   EXPECT_DOUBLE_EQ(step.straggler_seconds, 6);
   EXPECT_EQ(step.slowest_rank, 1);
+  const StepBreakdown before_forward = of({{0, 10, 1, 6, 0}, {1, 10, 1, 6, 5}});
+  EXPECT_DOUBLE_EQ(before_forward.straggler_seconds, 5);
+  EXPECT_EQ(before_forward.slowest_rank, 1);
 }
 
 TEST(StepBreakdown, OnePauseBlamesNoRankAndNeitherDoRanksThatTakeTurns) {

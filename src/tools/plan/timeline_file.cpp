@@ -27,7 +27,7 @@ struct Event {
 
 /// An event "step". Its optional members are derived from other events if they are missing.
 struct OptimizerStep {
-  double begin_us = 0, end_us = 0, number = 0, input_ms = 0;
+  double begin_us = 0, end_us = 0, number = 0, input_ms = 0, loader_ms = 0;
   std::optional<double> waited_ms, sent_micro_batches;
   StepTraffic traffic;
 };
@@ -123,6 +123,7 @@ void add_step(const Event& span, const json& arguments, const std::string& path,
                      std::max(span.begin_us, span.end_us),
                      number("step").value_or(static_cast<double>(timeline.steps.size() + 1)),
                      number("input_ms").value_or(0),
+                     number("loader_ms").value_or(0),
                      number("waited_ms"),
                      number("sent_micro_batches"),
                      {}};
@@ -281,9 +282,9 @@ std::map<double, std::vector<RankStep>> steps_by_number(const std::map<int, Time
       const double ms = (step.end_us - step.begin_us) / 1e3;
       const double waited_ms =
           step.waited_ms.value_or(waits.between_us(step.begin_us, step.end_us) / 1e3);
-      RankStep figures{
-          {rank, ms / 1e3, std::min(ms, waited_ms) / 1e3, std::min(ms, step.input_ms) / 1e3},
-          step.traffic};
+      RankStep figures{{rank, ms / 1e3, std::min(ms, waited_ms) / 1e3,
+                        std::min(ms, step.input_ms) / 1e3, std::min(ms, step.loader_ms) / 1e3},
+                       step.traffic};
       StepTraffic& traffic = figures.traffic;
       if (!step.sent_micro_batches) traffic.sent_micro_batches = sent_passes(timeline, step);
       traffic.micro_batches = std::max(traffic.micro_batches, traffic.sent_micro_batches);

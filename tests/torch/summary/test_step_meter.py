@@ -1,5 +1,6 @@
 """The step meter and the summary's text, with a clock that the test sets."""
 
+import concurrent.futures
 import dataclasses
 
 import pytest
@@ -81,6 +82,23 @@ def test_steps_are_counted_once_whatever_the_optimizers(job, loop, steps, micro_
     for letter in loop:
         meter.enter(Phase.BACKWARD) if letter == "b" else meter.note_update(int(letter))
     assert meter.count == steps and job[3][-1][3].micro_batches == micro_batches
+
+
+def test_only_the_outermost_data_loader_of_the_main_thread_is_timed(job):
+    meter, clock, _, reported = job
+
+    def fetch(seconds):
+        clock.now += seconds
+        return "batch"
+
+    assert meter.load(meter.load, fetch, 2) == "batch"
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        assert pool.submit(meter.load, fetch, 4).result() == "batch"
+    with pytest.raises(StopIteration):
+        meter.load(next, iter(()))
+    meter.enter(Phase.BACKWARD)
+    meter.note_update(1)
+    assert [span[1:] for span in reported[0][2] if span[0] == Phase.LOADER] == [(1, 3), (7, 7)]
 
 
 def test_a_program_without_optimizer_steps_takes_bounded_memory(job, monkeypatch):

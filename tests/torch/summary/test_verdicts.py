@@ -126,11 +126,15 @@ def test_the_profiler_has_horovods_exchanges_whichever_rank_is_late():
 
 def asks_for_the_status(rank):
     model, optimizer = set_up("ddp", 1, False)
-    for step in range(STEPS + 1):
+
+    def collate(steps):
         time.sleep(PAUSE * rank)
-        loss = model(batch(step))
-        torch.distributed.all_reduce(loss.detach().clone())  # Rank 0 waits here, not in Tersum.
-        loss.backward()
+        return batch(steps[0])
+
+    for inputs in torch.utils.data.DataLoader(range(STEPS + 1), collate_fn=collate):
+        # The Trainer counts tokens like this. Rank 0 waits here, and not in a call of Tersum.
+        torch.distributed.all_reduce(torch.ones(1))
+        model(inputs).backward()
         optimizer.step()
     if rank == 0:
         tool = Path(os.environ["BUILD_UNDER_TEST"], "src/tools/tersum-status")
@@ -139,9 +143,9 @@ def asks_for_the_status(rank):
     torch.distributed.barrier()
 
 
-def test_the_status_names_a_straggler_that_delays_the_frameworks_own_collective():
+def test_a_straggler_is_named_if_it_delays_the_frameworks_own_collective():
     variables = {"TERSUM_COMPRESSOR": LEAN, "TERSUM_STATUS_PORT": str(free_port())}
-    run(asks_for_the_status, auto=LEAN, environment=variables)
+    assert "straggler. Rank 1 " in run(asks_for_the_status, auto=LEAN, environment=variables).said
 
 
 def compiles_its_optimizer(_):
