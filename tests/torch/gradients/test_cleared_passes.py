@@ -273,6 +273,7 @@ def disagreeing(rank):
     ):
         with pytest.raises(Doubt, match="only some ranks"):
             loop(Run(rank, **options))
+    dist.barrier()  # Rank 0 must not leave before the other rank has reached its own error.
 
 
 @pytest.mark.ci
