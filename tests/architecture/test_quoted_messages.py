@@ -21,7 +21,7 @@ NOT_FROM_TERSUM = re.compile(r"No module named|'numpy'|libtersum\.so|version GLI
 
 
 def quotes(page):
-    """Yields the code spans in the first column of error tables, and at the start of error lists."""
+    """Yields the code spans that begin the rows of error tables and the items of error lists."""
     text = page.read_text(encoding="utf-8")
     for table in re.findall(r"(?m)^(?:\|.*\n)+", text):
         header, _, *rows = (re.split(r"(?<!\\)\|", row)[1] for row in table.splitlines())
