@@ -57,6 +57,6 @@ def share_of_bytes(me):
 
 def test_the_variable_for_gradients_overrules_fp16_with_one_line_unless_it_is_none(job, capfd):
     assert max(run(job, share_of_bytes, environment={"TERSUM_COMPRESSOR": "preset:lean"})) < 1 / 6
-    assert capfd.readouterr().err.count("TERSUM_COMPRESSOR") == 1
+    assert capfd.readouterr().err.count("TERSUM_COMPRESSOR overrides") == 1
     assert 0.45 < run(job, share_of_bytes, environment={"TERSUM_COMPRESSOR": "none"})[0] < 0.55
-    assert "TERSUM_COMPRESSOR" not in capfd.readouterr().err
+    assert "TERSUM_COMPRESSOR overrides" not in capfd.readouterr().err

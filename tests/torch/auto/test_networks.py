@@ -1,8 +1,9 @@
 """TERSUM_AUTO on hosts with real networks: which one it takes, and what its lines say of them."""
 
+import itertools
 import multiprocessing.util
 import os
-import re
+import statistics
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,8 @@ from unchanged import LEAN, LEFT, TAKEN, run, wrapped
 pytestmark = pytest.mark.long
 
 SLOW, FAST = "eth0", "data"
-UNITS = {"kB": 1e3, "MB": 1e6, "ms": 1e-3, "s": 1}
+BYTES, PACKETS = 8, 9  # columns of /proc/net/dev
+HEADER_BYTES = 66  # of Ethernet, IP and TCP, which matter for a tiny model
 
 
 def two_networks(slow_mbit, fast_mbit, **variables):
@@ -41,33 +43,30 @@ def two_networks(slow_mbit, fast_mbit, **variables):
     return start
 
 
-def sent():
+def sent(column=BYTES):
     lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
-    return {line.split(":")[0].strip(): int(line.split(":")[1].split()[8]) for line in lines}
+    return {line.split(":")[0].strip(): int(line.split(":")[1].split()[column]) for line in lines}
 
 
 def job(rank, kind, steps=3, checkpoints=0, passes=1):
-    """Returns the bytes of the host's interfaces, after the launcher's last lines."""
+    """Returns the bytes that the host has sent by interface, and its payload after each step."""
     if not dist.is_initialized():  # The program names no backend.
         dist.init_device_mesh("cpu", (2,))
     more = {"mp_policy": fsdp.MixedPrecisionPolicy(torch.bfloat16)} if kind == "fsdp2" else {}
     model = wrapped(kind, **more)
     optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+    after_steps = []
     for _ in range(steps):
         for _ in range(passes):
             model(torch.ones(2, 32)).backward()
         optimizer.step()
         optimizer.zero_grad()
+        after_steps.append(sent()[FAST] - HEADER_BYTES * sent(PACKETS)[FAST])
     for _ in range(checkpoints):
         [one.full_tensor() for one in model.parameters()]
     dist.barrier()
     multiprocessing.util._run_finalizers(100)
-    return sent()
-
-
-def numbers(pattern, said):
-    words = re.search(pattern.replace("#", r"(\S+) (\w+)"), said).groups()
-    return [float(value) * UNITS[unit] for value, unit in zip(words[::2], words[1::2])]
+    return {**sent(), "after_steps": after_steps}
 
 
 def forget_gloos_interface(rank):
@@ -104,15 +103,11 @@ def test_a_backend_with_a_faster_way_keeps_the_job(variables, before):
 @pytest.mark.ci(only=["ab-0"])
 @pytest.mark.parametrize(("hosts", "checkpoints"), [("ab", 0), ("aabb", 10)])
 def test_the_summary_agrees_with_the_kernels_counter(hosts, checkpoints):
-    start = two_networks(2, 20)
-    short, long = (
-        run(job, "fsdp2", steps, checkpoints, auto=LEAN, hosts=hosts, start=start)
-        for steps in (2, 8)
-    )
-    trials = [numbers(r"measured with #", outcome.said)[0] for outcome in (short, long)]
-    by_kernel = (long.results[0][FAST] - trials[1] - short.results[0][FAST] + trials[0]) / 6
-    assert step_bytes(long.said)[0] == pytest.approx(by_kernel, rel=0.2)
-    assert f", {FAST} at " in long.said
+    outcome = run(job, "fsdp2", 12, checkpoints, auto=LEAN, hosts=hosts, start=two_networks(2, 20))
+    counters = outcome.results[0]["after_steps"]
+    by_kernel = statistics.median(after - before for before, after in itertools.pairwise(counters))
+    assert step_bytes(outcome.said)[0] == pytest.approx(by_kernel, rel=0.2)
+    assert f", {FAST} at " in outcome.said
 
 
 def backward_bytes(rank):

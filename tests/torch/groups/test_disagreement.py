@@ -81,13 +81,12 @@ def errors_of(job, capfd, kind, *starts, own=None):
     return [output.partition(f"error of rank {rank}: ")[2].split("error of")[0] for rank in ranks]
 
 
-@pytest.mark.ci(only=["fsdp2-None-second7-rank 0 started without*"])
+@pytest.mark.ci(only=["fsdp2-None-second6-rank 0 started without*"])
 @pytest.mark.parametrize(
     ("kind", "first", "second", "words"),
     [
         ("ddp", LOCAL, {}, 'rank 0 has sync="local:steps=2", and rank 1 "none"'),
-        ("ddp", LOCAL, {"TORCH_SYNC": "local:steps=3"}, 'and rank 1 "local:steps=3"'),
-        ("ddp", LOCAL, {"TORCH_SYNC": "dpsgd"}, "set TERSUM_TORCH_SYNC on all hosts"),
+        ("ddp", LOCAL, {"TORCH_SYNC": "dpsgd"}, "work only under the Trainer"),
         ("hook", {}, LEAN, "TERSUM_COMPRESSOR"),
         ("fsdp2", {}, LEAN, "TERSUM_COMPRESSOR"),
         ("ddp", LEAN, {**LEAN, "TORCH_OVERLAP": "ja"}, "rank 1: TERSUM_TORCH_OVERLAP=ja"),
@@ -100,7 +99,7 @@ def test_the_launcher_names_what_differs(job, capfd, kind, first, second, words)
 
 
 @pytest.mark.parametrize(
-    ("kind", "start"), [("fsdp1", LEAN), ("untrained", {}), ("ddp", LOCAL), ("ddp", ALL_CALLS)]
+    ("kind", "start"), [("fsdp1", LEAN), ("untrained", {}), ("ddp", ALL_CALLS)]
 )
 def test_a_host_without_the_launcher_in_other_jobs(job, capfd, kind, start):
     assert "rank 1 started without Tersum's patches" in errors_of(job, capfd, kind, start, None)[0]
@@ -113,7 +112,7 @@ def test_an_own_call_does_not_stand_in_for_the_launcher(job, capfd):
 
 @pytest.mark.parametrize(
     ("kind", "start", "variable", "value"),
-    [("ddp", LOCAL, "TORCH_SYNC", "dilocco"), ("fsdp2", LEAN, "TORCH_WEIGHTS", "delat")],
+    [("ddp", LEAN, "COMPRESSOR", "preset:laen"), ("fsdp2", LEAN, "TORCH_WEIGHTS", "delat")],
 )
 def test_all_ranks_hear_of_one_invalid_value(job, capfd, kind, start, variable, value):
     errors = errors_of(job, capfd, kind, start, {**start, variable: value})
