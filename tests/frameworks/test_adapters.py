@@ -73,8 +73,10 @@ def test_a_variable_chooses_sync(tmp_path, name):
     run = functools.partial(runner(tmp_path, name), "--steps", 9, torch_sync=DILOCO)
     whole = run("--save")
     assert f"with sync {DILOCO}" in whole.output
-    assert step_bytes(whole.output)[0] < 2e6  # about half of the model
-    assert run("--resume").hashes == whole.hashes
+    sent, dense = step_bytes(whole.output)
+    assert sent < 0.75 * dense  # The 7 measured steps have 3 rounds, and up to 2 checkpoints.
+    # A checkpoint is also a sync round, so the resumed run must save at the same steps.
+    assert run("--resume", "--save").hashes == whole.hashes
 
 
 @pytest.mark.long

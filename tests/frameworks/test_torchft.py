@@ -140,7 +140,8 @@ def with_other_names(_):
 
     from torchft import ddp, local_sgd
 
-    for kind, name in (local_sgd.LocalSGD, "sync"), (ddp.DistributedDataParallel, "_comm_hook"):
+    diloco = local_sgd._StreamingDiLoCoFragment
+    for kind, name in (diloco, "_average_grads"), (ddp.DistributedDataParallel, "_comm_hook"):
         for is_alias in False, True:
             sys.modules.pop("tersum.torchft", None)
             with pytest.MonkeyPatch.context() as patch:

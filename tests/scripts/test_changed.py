@@ -76,7 +76,7 @@ def test_the_tables_name_only_what_exists():
 
 def test_ctest_runs_the_suites_of_the_plan(monkeypatch):
     found = suites_for(monkeypatch, "compressors/methods/topk.cpp")
-    assert {"compressors_fuzz_test.1", "src_exchange_test.1", "python.everyday"} < found
+    assert {"compressors_conformance_test.1", "src_exchange_test.1", "python.everyday"} < found
     assert not {"src_exchange_test.long.1", "transport_test.1", "frameworks"} & found
     found = suites_for(monkeypatch, "tests/frameworks/zero/test_zero3.py")
     assert "frameworks" in found and not {"frameworks.zero.long", "python.everyday"} & found
