@@ -2,10 +2,13 @@
 
 import concurrent.futures
 import dataclasses
+from types import SimpleNamespace
 
 import pytest
 from tersum import _steps, _summary
 from tersum._steps import Job, Phase, Summary, Traffic
+from tersum.torch._attach import records
+from tersum.torch._attach.lines.summary import _main_record
 
 pytestmark = pytest.mark.everyday
 
@@ -152,3 +155,16 @@ def test_it_suggests_at_most_two_things():
 def test_the_backends_own_collectives_do_not_pass_for_compute():
     found = lines("compute-bound", untimed_seconds=5)
     assert "(including waits for NCCL)" in found[1] and found[3].startswith("network-bound")
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_the_summary_describes_the_trained_model_beside_a_larger_frozen_one(monkeypatch, is_alive):
+    def record(name, size, **fields):
+        facts = SimpleNamespace(gradients=SimpleNamespace(size=size))
+        plan = SimpleNamespace(findings=SimpleNamespace(facts=facts))
+        return records.Record(name, plan=plan, ranks=2, **fields)
+
+    student, teacher = record("student", 10, is_trained=True), record("teacher", 100)
+    monkeypatch.setattr(records, "every", [teacher, student])
+    monkeypatch.setattr(records, "living", dict(enumerate([teacher] + [student] * is_alive)))
+    assert _main_record() is student

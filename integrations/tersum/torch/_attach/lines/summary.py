@@ -22,11 +22,11 @@ link_use = LinkUse()
 
 
 def _main_record() -> Record:
-    """Returns the model that sends most, preferably among those that are still alive."""
+    """Returns the model that sends most, preferably a trained one that is still alive."""
 
-    def weight(record: Record) -> tuple[bool, int]:
+    def weight(record: Record) -> tuple[bool, bool, int]:
         size = record.plan.findings.facts.gradients.size if record.plan else 0
-        return record in records.living.values(), size
+        return record.is_trained, record in records.living.values(), size
 
     return max((record for record in records.every if record.ranks), key=weight)
 
