@@ -277,7 +277,7 @@ def test_fsdp_under_lightning_shows_whole_gradients_after_each_micro_batch():
 
 @pytest.mark.parametrize(
     ("kind", "words"),
-    [("tensor", "are DTensors that fully_shard() does not"), ("alone", "no model")],
+    [("tensor", "are DTensors that fully_shard() does not"), ("alone", "did not train a model")],
 )
 def test_a_trainer_without_data_parallelism_runs(kind, words):
     said = same(fit, kind, hosts="aa", backend="gloo" if kind == "alone" else None, tolerance=0)
@@ -345,4 +345,4 @@ def with_copied_callbacks(rank):
 
 def test_a_program_may_copy_the_callbacks_of_its_trainer_and_use_them_again():
     said = run(with_copied_callbacks, auto=LEAN).said
-    assert TAKEN in said and "for 2 models" in said
+    assert said.count(TAKEN) == 2

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from engines import deepspeed, engine_of
 from linked_hosts import link_bytes, run_on_hosts
+from tersum.torch._attach import records
 from tersum.torch._attach.kinds import kind_of
 from torch.distributed import fsdp
 from transformers import GPT2Config, GPT2LMHeadModel
@@ -158,7 +159,7 @@ def summons_all(model):
 
 
 def sends_in_many_ways(rank):
-    """Returns the kernel's bytes for each model. The first is trained, and has run the trials."""
+    """Returns the kernel's bytes for each model, and the bytes of all trials."""
     uses = {
         "Once": lambda net: scores(wrapped("fsdp2", net), 1),
         "Net": lambda _: trained("ddp", steps=12),
@@ -174,13 +175,15 @@ def sends_in_many_ways(rank):
         dist.barrier()
         sent[name] = link_bytes() - before
     multiprocessing.util._run_finalizers(100)
-    return sent
+    results = [record.plan.findings.result for record in records.every if record.plan]
+    return sent, sum(result.sent for result in results if result)
 
 
 @pytest.mark.long
 def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
     verbose = {"TERSUM_LOG": "info"}  # It adds the totals.
-    (sent, _), said = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts, environment=verbose)
+    outcome = run(sends_in_many_ways, auto=LEAN, start=run_on_hosts, environment=verbose)
+    (sent, trials), said = outcome.results[0], outcome.said
     announced = re.findall(rf"{TAKEN} (?:the weights of )?\w+ of (\w+)", said)
     left_out = said.partition(" not counted: ")[2]
     assert announced == ["Net", "Inner", "Engine"]
@@ -196,7 +199,9 @@ def test_what_a_model_sends_by_the_kernels_count_is_counted_or_named():
 
     # Beside the steps and the trials, the wrappers have broadcast or summoned some weights.
     whole = 4 * sum(one.numel() for one in Net().parameters())
-    trials = 1e6 * sum(map(float, re.findall(r"measured with (\S+) MB", said)))
     counted, by_kernel = size(r"instead of \S+ \w+ \("), sum(map(sent.get, announced)) - trials
     assert counted < by_kernel < counted + 2.1 * whole + 0.05 * sum(sent.values())
     assert min(sent.values()) > whole / 3
+    # Both summaries use the trial of the trained model, and not those of the later models.
+    links = re.findall(r"steps with preset:lean, DDP .* at (.*)", said)
+    assert len(links) == 2 and links[0] == links[1]

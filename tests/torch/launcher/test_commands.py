@@ -36,8 +36,8 @@ def test_torchrun_and_tersum_run_compress_alike(tmp_path):
     ):
         output = run(*command, LOOP, tmp_path, "--save", 8)
         assert [result["hash"] for result in results_in(tmp_path)] == expected
-        assert output.count("tersum: ") - output.count("tersum:  ") == 2, output
-        assert "fetched" in output
+        assert output.count("tersum: ") - output.count("tersum:  ") == 3, output
+        assert all(words in output for words in ("takes over", "8 steps of", "fetched"))
 
 
 SAVES_AT_EXIT = """

@@ -131,7 +131,7 @@ def _save_inside_backward(rank, folder):
     dcp.save({"tersum": states[rank.rank]}, checkpoint_id=folder)  # only rank 1 lacks residuals
     dcp.load({"tersum": reducer}, checkpoint_id=folder)
     (parts,) = reducer.state_dict()["exchange"].values()
-    residuals = tersum.torch._gradients.exchange.residuals_in(parts[""])
+    residuals = tersum.torch._gradients.saved_bytes.residuals_in(parts[""])
     model(torch.randn(8, 96)).sum().backward()
     return [bool(one.any()) for one in residuals.values()]
 

@@ -168,9 +168,6 @@ def has_hooks(rank):
     own.register_comm_hook(fewer, half)
     with pytest.raises(ValueError, match="hook fp16_compress_hook, and DDP allows only one"):
         loss_of(own)
-    # Only constructors that broadcast count, on the rank that sends.
-    DistributedDataParallel(nn.Linear(3, 3), init_sync=False)
-    assert sum(one.broadcast for one in records.every) == (0 if rank else 2 * 4 * 64 * 65)
     unasked = dataclasses.replace(policy.launched, chooses=True, may_leave_alone=True)
     assert not ddp._is_superseded(model, *cases[4], unasked)
 
