@@ -99,6 +99,8 @@ def resume(me, folder):
         if found := checkpoints.read_files(run.attachment, folder / "new", index):
             run.attachment.load(found)
         assert run.train(range(3, 6)) == right, options
+        if options is SYNC:  # Only Accelerate loads later, and it does not support sync.
+            continue
 
         run = Run(options).load(saved)
         run.attachment.load_later(states[0])

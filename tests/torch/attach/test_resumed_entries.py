@@ -40,10 +40,9 @@ class Run:
                 generator = torch.Generator().manual_seed(100 * step + 10 * part + self.rank)
                 x = torch.randn(16, 64, generator=generator)
                 (self.model(x) - x.sin()).square().sum().backward()
+            torch._foreach_mul_([one.grad for one in self.model.parameters()], 1e-3)
             if step >= self.clips_from:
-                nn.utils.clip_grad_norm_(self.model.parameters(), 0.3)
-            else:
-                torch._foreach_mul_([one.grad for one in self.model.parameters()], 1e-3)
+                assert nn.utils.clip_grad_norm_(self.model.parameters(), 0.03) > 0.03
             self.optimizer.step()
         return torch.cat([one.detach().flatten() for one in self.model.parameters()])
 
