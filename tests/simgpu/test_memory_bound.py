@@ -45,6 +45,7 @@ CASES = {
     "usual-one-host": ("aa", Setup("ddp")),
     "usual-one-host-fsdp2": ("aa", Setup("fsdp2")),
     "ddp": ("aabb", Setup("ddp", width=512)),
+    "ddp-wide-on-three-hosts": ("abc", Setup("ddp", is_wide=True)),
     "ddp-muon": ("aabb", Setup("ddp", MUON, width=512)),
     "ddp-muon-alone": ("ab", Setup("ddp", MUON, width=512)),
     "ddp-residuals": ("ab", Setup("ddp", RESIDUALS, width=512)),
