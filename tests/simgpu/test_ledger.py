@@ -116,7 +116,7 @@ def memory_beside_the_share(rank, entries):
         for way in FLOORS:
             grown = [more - less for less, more in zip(extra[way, small], extra[way, large])]
             # The model has grown by 12 MiB. Timing decides about a page or two of 2 MiB in a pool.
-            # The noise monitor pins a sample of 4,096 elements for each gradient, whatever its size.
+            # The noise monitor pins a sample of 4,096 elements for each gradient of any size.
             samples = (large - small) * 4096 * 4
             assert max(grown) <= (4 << 20) + (64 << 10) + samples, (entry, way, extra)
 
