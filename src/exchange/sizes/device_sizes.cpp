@@ -57,9 +57,10 @@ double scratch_between_hosts(const DeviceLoad& load, const Compressor& compresso
   const auto payload = static_cast<double>(compressor.payload_room(elements, row));
   const bool swaps =
       compressors::lean::swaps_payloads(compressor.traits(), static_cast<int>(load.hosts));
-  // Only lean decodes all payloads in one kernel. It needs fp32 values only for a sum that it
-  // encodes again, which is this host's share.
-  const bool is_fused = compressor.traits().name == "lean";
+  // Only lean decodes all payloads in one kernel, and not for float64. It needs fp32 values only
+  // for a sum that it encodes again, which is this host's share.
+  const bool is_fused =
+      compressor.traits().name == "lean" && load.bytes <= sizeof(float) * load.elements;
   if (load.has_owners || swaps) return is_fused ? hosts * payload : values + payload;
   const double share = count / hosts + elements_in(load, tile_bytes(load, compressor));
   return (is_fused ? sizeof(float) * std::min(count, share) : values) + 2 * payload / hosts;
