@@ -355,6 +355,7 @@ void Engine::activate(std::shared_ptr<Operation> operation) {
   stalls_->watch(started);
   if (started.undecided_) return;
   stalls_->on_start(started);
+  failures_->remember_spec(started);
   if (NvtxRange::is_recorded()) started.range_.begin(started.described());
   std::optional<EarlyMessage> other;
   if (const auto arrivals = tables_.early.extract(started.key_); !arrivals.empty()) {

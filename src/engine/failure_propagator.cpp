@@ -16,8 +16,12 @@ namespace {
 constexpr auto kVerdictGrace =
     std::chrono::milliseconds(150);  // for rank 0 to name the first cause
 
-/// In a Mismatch, it stands for the spec of the rank that gets the notice.
-constexpr std::string_view kYourSpec = "<your spec>";
+/// In a Mismatch, this text stands for a spec of the rank that gets the notice.
+constexpr std::string_view kYourSpec = "<your spec ";
+
+std::string placeholder_of(std::uint64_t digest) {
+  return std::string(kYourSpec) + std::to_string(digest) + ">";
+}
 
 }  // namespace
 
@@ -224,15 +228,21 @@ bool FailurePropagator::lacks_spec(const Signature& mine, const Signature& their
   return theirs.sum_compressor() != 0 && theirs.sum_compressor() != mine.sum_compressor();
 }
 
+void FailurePropagator::remember_spec(const Operation& operation) {
+  if (!operation.compressor.empty())
+    specs_.try_emplace(operation.signature_.sum_compressor(), operation.compressor);
+}
+
 void FailurePropagator::mismatch(Operation& operation, int peer, const Signature& theirs) {
   const Group& group = operation.group();
   const int mine = group.world(), other = group.world(peer);
   const Signature& own = operation.signature_;
+  const std::string their_spec = placeholder_of(theirs.sum_compressor());
   const Status status(
       Code::Mismatch,
       group.rank() < peer
-          ? describe_difference(mine, own, other, theirs, operation.compressor, kYourSpec)
-          : describe_difference(other, theirs, mine, own, kYourSpec, operation.compressor));
+          ? describe_difference(mine, own, other, theirs, operation.compressor, their_spec)
+          : describe_difference(other, theirs, mine, own, their_spec, operation.compressor));
   if (!lacks_spec(own, theirs))
     return fail_operation(operation.group(), operation.key_, status, true);
   send_notice(engine_.transport(), other, operation.key_, kFailureHop, notice_note(status, false),
@@ -241,9 +251,11 @@ void FailurePropagator::mismatch(Operation& operation, int peer, const Signature
 
 void FailurePropagator::complete_mismatch(Group& group, const transport::Key& key,
                                           std::string text) {
-  const auto slices = of_operation(tables_.active, group.id(), key.operation);
-  text.replace(text.find(kYourSpec), kYourSpec.size(),
-               slices.empty() ? "?" : slices.front().second->compressor);
+  for (const auto& [digest, spec] : specs_) {
+    const std::string placeholder = placeholder_of(digest);
+    if (const auto at = text.find(placeholder); at != std::string::npos)
+      text.replace(at, placeholder.size(), spec);
+  }
   fail_operation(group, key, Status(Code::Mismatch, text), true);
 }
 

@@ -39,6 +39,8 @@ class FailurePropagator {
   /// The group's member `peer` makes another call than `operation`. If this rank lacks the peer's
   /// spec, the peer completes the message and fails the operation, a round trip later.
   void mismatch(Operation& operation, int peer, const Signature& theirs);
+  /// Keeps the spec of a compressed sum, because a peer may ask for it after the sum has ended.
+  void remember_spec(const Operation& operation);
   /// Returns whether `theirs` is a sum with a compressor that `mine` has not.
   static bool lacks_spec(const Signature& mine, const Signature& theirs) noexcept;
   /// The rank that `cause` names seems dead or hung.
@@ -97,6 +99,7 @@ class FailurePropagator {
   std::vector<std::pair<transport::Key, Status>> early_notices_;  ///< for groups not added yet
   std::vector<std::pair<transport::Key, Status>> closing_;  ///< notices that wait for collectives
   std::unordered_map<int, Clock::time_point> left_;
+  std::unordered_map<std::uint64_t, std::string> specs_;  ///< by Signature::sum_compressor()
   std::vector<Status> blamed_;  ///< why groups have failed here, the first time by each other rank
   Status job_failure_;
   Status suspicion_;  ///< a lost peer that the control plane has not confirmed yet

@@ -196,6 +196,23 @@ TEST(CompressedSum, NamesBothSpecsOfRanksThatDisagreeAndGoesOn) {
   EXPECT_EQ(output_of({"", 9000}, memory[0][0], 0, 3), output_of({"", 9000}, memory[2][0], 2, 3));
 }
 
+// With delays, the call has often failed on one of them before a peer asks for its spec.
+TEST(CompressedSum, NamesBothSpecsIfTheCallHasAlreadyFailedOnAPeer) {
+  transport::FaultPlan plan;
+  plan.max_delay = 20;
+  plan.reorder = true;
+  World world = make_faulty_world(std::vector(6, plan));
+  each_rank(6, [&](int rank) {
+    const SumCall call{rank % 2 == 0 ? "qint:bits=3" : "qint:bits=5", 5000};
+    Bytes memory = call.memory_of(rank, 6);
+    for (int repeat = 0; repeat < 50; ++repeat) {
+      const Status status =
+          outcome(call.start(world[static_cast<std::size_t>(rank)], memory.data()));
+      EXPECT_THAT(status.message(), AllOf(HasSubstr("qint:bits=3"), HasSubstr("qint:bits=5")));
+    }
+  });
+}
+
 TEST(CompressedSum, LeavesItsTensorsAsTheyWereIfAPeerFailsOnTheWay) {
   const SumCall call{"qint:bits=8", 200'000, DType::Float32, ReduceOp::Sum, false, true};
   World world = make_hosts("ab", in_small_slices());
