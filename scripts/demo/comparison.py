@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import statistics
 from pathlib import Path
 from typing import NamedTuple
@@ -95,8 +96,9 @@ def picture(plain: Run, compressed: Run, title: str, file: Path) -> None:
 def faults(plain: Run, compressed: Run, output: str) -> list[str]:
     """Returns what is wrong with the compressed run, which has printed `output`."""
     found = []
-    if "tersum: takes over" not in output:
-        found.append("Tersum has not taken the job over; its lines above say why")
+    unwrapped = output.replace("\ntersum:     ", " ")
+    if not re.search("tersum: takes over .* with preset:lean", unwrapped):
+        found.append("Tersum has not taken the job over with preset:lean; its log says why")
     if not abs(compressed.loss_after / plain.loss_after - 1) <= LARGEST_DIFFERENCE:
         found.append(f"the held-out losses differ by more than {100 * LARGEST_DIFFERENCE:.0f} %")
     if compressed.loss_after >= compressed.loss_before:

@@ -17,7 +17,7 @@ import comparison  # noqa: E402
 pytestmark = pytest.mark.long
 
 RUN = comparison.Run("plain", 4.0, 40.0, 30.0, 5.0, 4.0, 48.0)
-TAKEN = "tersum: takes over a model"
+TAKEN = "tersum: takes over Llama with\ntersum:     preset:lean on 2 hosts"
 
 
 def cells_of(output):
@@ -128,6 +128,7 @@ def test_the_table_has_medians_and_the_bytes_of_a_ring(tmp_path):
         (5.0, TAKEN, ["differ", "not lowered"]),
         (float("nan"), TAKEN, ["differ"]),
         (4.0, "tersum: leaves a model alone", ["not taken"]),
+        (4.0, "tersum: takes over only the weights of Llama on 2 hosts", ["not taken"]),
     ],
 )
 def test_it_fails_if_the_loss_differs_or_the_job_was_left_alone(loss, output, words):
