@@ -95,7 +95,9 @@ def _traffic_line(setup: Setup, summary: Summary) -> str:
         amount(setup.senders * size)
         for size in (summary.traffic.sent_bytes, summary.traffic.dense_bytes)
     )
-    text = f"each {'host' if setup.is_by_host else 'rank'} sends {sent} per step instead of {dense}"
+    text = f"each {'host' if setup.is_by_host else 'rank'} sends {sent} per step"
+    if sent != dense:
+        text += f" instead of {dense}"
     if (speedup := _speedup(setup, summary)) is not None:
         text += f"; estimated speedup over {setup.backend}: {speedup:.{int(speedup < 9.95)}f}x"
     return text

@@ -123,8 +123,9 @@ def launch(
 
 def step_bytes(output):
     """Returns the bytes per step in a job's last summary: those sent, and those without Tersum."""
-    found = re.findall(r" sends (\S+) (\w+) per step instead of (\S+) (\w+)", output)[-1]
-    return float(found[0]) * _UNITS[found[1]], float(found[2]) * _UNITS[found[3]]
+    found = re.findall(r" sends (\S+) (\w+) per step(?: instead of (\S+) (\w+))?", output)[-1]
+    sent = float(found[0]) * _UNITS[found[1]]
+    return sent, float(found[2]) * _UNITS[found[3]] if found[2] else sent
 
 
 def count_summaries(output):

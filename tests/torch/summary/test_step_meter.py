@@ -146,6 +146,11 @@ def test_the_summary_names_the_bottleneck_and_the_effect_of_its_advice(monkeypat
     assert "The slowest rank varies" in lines("straggler")[3]
 
 
+def test_an_uncompressed_job_states_its_bytes_once():
+    summary = Summary(0, 8, 1.8, 6.2, 0.1, 6.3, -1, b"network-bound", Traffic(1, 1, 1e9, 1e9, 0, 0))
+    assert _summary.lines(SETUP, summary)[2].startswith("each host sends 8.0 GB per step;")
+
+
 def test_it_suggests_at_most_two_things():
     job = dataclasses.replace(JOB, compressor="none")
     found = lines("network-bound", job=job, compressor_variable="VARIABLE", weights_tip="{}")
