@@ -15,6 +15,9 @@ from marks import (  # noqa: F401
 )
 from rank_processes import has_own_backend, run_ranks
 
+# The hub's client raises an OverflowError for the very long timeouts that some mirrors set.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = "60"
+
 
 def _tell_progress(words):
     """scripts/common/progress.sh prints what stands in the files of its folder."""

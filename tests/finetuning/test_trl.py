@@ -28,7 +28,7 @@ def assert_learns_alike(found, plain, steps=4):
 @pytest.mark.parametrize("method", ["sft", "dpo", "grpo", "qlora"])
 def test_a_trainer_keeps_its_bits_without_loss_and_sends_little_with_lean(tmp_path, method):
     run = runner(tmp_path, method, "fsdp2")
-    plain, lean = run(plain=True), run(**LEAN)
+    plain, lean = run(plain=True), run(**LEAN, log="info")
     assert run(compressor="none", torch_weights="delta").hashes == plain.hashes
     assert lean.hashes != plain.hashes
     assert_learns_alike(lean, plain, steps=1 if method == "grpo" else 4)  # it samples its data
