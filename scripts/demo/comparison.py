@@ -51,7 +51,8 @@ def table(plain: Run, compressed: Run, mbit: float) -> str:
         loss = f"{run.loss_after:.3f}, from {run.loss_before:.3f}"
         rows.append([run.name, f"{run.seconds:.2f} s", f"{run.megabytes:.1f} MB", loss])
     ring = plain.ring_megabytes
-    rows.append([f"{RING} (computed)", f"at least {8 * ring / mbit:.2f} s", f"{ring:.1f} MB", ""])
+    transfer = f"{8 * ring / mbit:.2f} s for the transfer alone"
+    rows.append([f"{RING} (computed)", transfer, f"{ring:.1f} MB", ""])
     widths = [max(map(len, column)) for column in zip(*rows)]
     lines = [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
     change = 100 * (compressed.loss_after / plain.loss_after - 1)

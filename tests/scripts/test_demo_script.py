@@ -115,7 +115,7 @@ def test_the_table_has_medians_and_the_bytes_of_a_ring(tmp_path):
     assert [row[1:3] for row in cells_of(text)] == [
         ["6.00 s", "6.0 MB"],
         ["1.50 s", "5.0 MB"],
-        ["at least 2.00 s", "25.0 MB"],
+        ["2.00 s for the transfer alone", "25.0 MB"],
     ]
     assert "4.0 times as fast" in text and "20 % of a ring" in text and "+1.00 %" in text
 
