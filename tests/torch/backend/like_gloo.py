@@ -128,6 +128,11 @@ def has_meaning(torch, name, dtype):
     return op[0] != "B" or not dtype.is_floating_point
 
 
+def watch_for_hang(device):
+    """Prints the stacks and exits unless it is called again in time."""
+    faulthandler.dump_traceback_later(600 if device == "simgpu" else 120, exit=True)
+
+
 def compare(torch, dist, pairs, device):
     """Both back ends, one after the other. Returns how many calls there were, and how many Gloo refused."""
     dtypes = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int8, torch.uint8, torch.int16, torch.int32,
@@ -139,6 +144,7 @@ def compare(torch, dist, pairs, device):
         for (name, call), dtype in itertools.product(calls.items(), dtypes):
             if not has_meaning(torch, name, dtype):
                 continue
+            watch_for_hang(device)
             # Gloo crashes in some of its reduce-scatters. Here all ranks get the same as from an all-reduce.
             reference = re.sub("^reduce_scatter(_tensor)?", "all_reduce", name)
             for x in tensors(torch, dtype, rank):
@@ -165,7 +171,7 @@ def run(rank, port, device):
     torch.set_num_threads(1)
     if device != "cpu":
         torch.accelerator.set_device_index(rank % torch.accelerator.device_count())
-    faulthandler.dump_traceback_later(600 if device == "simgpu" else 120, exit=True)  # says where it hangs
+    watch_for_hang(device)
     dist.init_process_group("gloo", init_method=f"tcp://127.0.0.1:{port}", rank=rank, world_size=RANKS)
     members = [[0, 1, 2], [0, 1], [1, 2]]
     groups = [[dist.new_group(ranks, backend=backend) for backend in ("tersum", "gloo")] for ranks in members]
